@@ -145,7 +145,7 @@ func TestDrainRestoresExactly(t *testing.T) {
 		j.runScript(0, "--drain out:/out", `list out | diff $H/state -; list $H/out | diff $H/state -`)
 	}
 	j.runScript(0, "--drain out:/out", `cd out; rm fifo; chmod -R u+rw .; grep secret none; same`)
-	sh(t, j.dir, "test ! -e out/.benchfs")
+	sh(t, j.dir, "! ls out/.benchfs | grep -v -e README -e ^manifest")
 }
 
 func TestDrainOfLinksAndReadOnlyDirectories(t *testing.T) {

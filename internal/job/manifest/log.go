@@ -60,7 +60,7 @@ type segment struct {
 	data []byte // its contents, if this process has written it and it is small
 }
 
-var segmentPattern = regexp.MustCompile(`^manifest\.(drain|out)\.(\d{1,18})\.(\d{1,18})\.([\w-]+)$`)
+var segmentPattern = regexp.MustCompile(`^manifest\.(drain|out)\.(\d{1,18})\.(\d{1,18})\.([\w-]+)(~?)$`)
 
 // listSegments returns the segments in the order in which they apply, and those that later ones have replaced.
 func listSegments(ctx context.Context, r Reader) (live, obsolete []segment, _ error) {
@@ -71,12 +71,17 @@ func listSegments(ctx context.Context, r Reader) (live, obsolete []segment, _ er
 
 	var all []segment
 	for _, f := range files {
-		// Credentials that cannot delete an object empty it instead.
+		// Credentials that cannot delete an object empty it instead. In a directory, a file ends with a tilde until it
+		// is complete. A drain that has left one has been fenced, but a stage-out may still be writing.
 		if m := segmentPattern.FindStringSubmatch(f.Name); m != nil && f.Size > 0 {
 			s := segment{File: f, kind: Kind(m[1]), writer: m[4]}
 			s.first, _ = strconv.ParseUint(m[2], 10, 64) // the pattern has matched
 			s.last, _ = strconv.ParseUint(m[3], 10, 64)
-			all = append(all, s)
+			if m[5] == "" {
+				all = append(all, s)
+			} else if s.kind == Drained {
+				obsolete = append(obsolete, s)
+			}
 		}
 	}
 
@@ -147,7 +152,7 @@ func Read(ctx context.Context, r Reader, kinds ...Kind) (Manifest, error) {
 }
 
 // Log changes a stored manifest. A writer of [Drained] changes must check that it still owns the destination after
-// [OpenLog], and before each change. A Log is not safe for concurrent use, and must not be used after an error.
+// [OpenLog], and before each change. A Log is not safe for concurrent use, and can only be cleared after an error.
 type Log struct {
 	storage Storage
 	kind    Kind
@@ -166,7 +171,10 @@ func OpenLog(ctx context.Context, storage Storage, kind Kind, writer string) (*L
 		return nil, err
 	}
 
-	l := &Log{storage: storage, kind: kind, writer: writer, obsolete: obsolete}
+	l := &Log{storage: storage, kind: kind, writer: writer}
+	if kind == Drained {
+		l.obsolete = obsolete
+	}
 	for _, s := range live {
 		if s.kind == kind {
 			l.segments = append(l.segments, s)
@@ -253,6 +261,15 @@ func (l *Log) Replace(ctx context.Context, entries []Entry) error {
 	l.obsolete = append(l.obsolete, l.others...)
 	l.others = nil
 	return l.write(ctx, 0, data)
+}
+
+// Clear removes the manifest, which needs no space. The log cannot be used afterwards.
+func (l *Log) Clear(ctx context.Context) error {
+	var names []string
+	for _, s := range slices.Concat(l.obsolete, l.segments, l.others) {
+		names = append(names, s.Name)
+	}
+	return l.storage.Remove(ctx, names)
 }
 
 // write stores the next segment, which replaces those from the index kept on.

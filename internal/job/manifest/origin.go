@@ -12,10 +12,11 @@ import (
 // Origin says which inode of a job's cluster an entry equals. A process that takes over that job's drain continues from
 // it. It means nothing to any other job.
 type Origin struct {
-	Job        uint64  // identifies the job and its drained directory; 0 if no drain has made the entry
-	State      State   // of the inode when the entry was made
-	Chunks     *Chunks // nil if they were not listed
-	IsRestored bool    // the job has found it at the destination, so it is none of its results
+	Job        uint64    // identifies the job and its drained directory; 0 if no drain has made the entry
+	Ino        posix.Ino // of a regular file, or 0
+	State      State     // of the inode when the entry was made
+	Chunks     *Chunks   // nil if they were not listed
+	IsRestored bool      // the job has found it at the destination, so it is none of its results
 }
 
 // State identifies an inode of BenchFS with its contents, mode and mtime. Unlike the ctime, it is not affected by

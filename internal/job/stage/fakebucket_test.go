@@ -88,6 +88,7 @@ func (b *fakeBucket) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		header := r.Header.Clone()
 		maps.DeleteFunc(header, func(name string, _ []string) bool { return !strings.HasPrefix(name, "X-Amz-Meta-") })
 		b.objects[key] = fakeObject{string(data), header, b.now}
+		w.Header().Set("ETag", b.objects[key].etag())
 	case !exists:
 		w.WriteHeader(http.StatusNotFound)
 	default:

@@ -1,8 +1,6 @@
 package stage
 
 import (
-	"compress/gzip"
-	"encoding/gob"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -17,6 +15,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -299,25 +298,28 @@ func TestListingCostsRequestsPerPage(t *testing.T) {
 }
 
 // All objects have the same bytes, and so the same ETag.
-func TestIndexIsOnlyACache(t *testing.T) {
+func TestManifestIsOnlyACache(t *testing.T) {
 	rng := rand.New(rand.NewPCG(tier.Seed(t), 0))
 	b := startFakeBucket(t)
 	bucket := openBucket(t, "s3://bucket/run")
 	want := reading{}
+	recorded := manifest.Manifest{}
 	putForeign := func(name string) {
 		b.put("run/d/"+name, "same", nil)
+		delete(recorded, "d/"+name)
 		want[name] = shown{0o644, posix.TimeOf(b.now), "same"}
 	}
 	putOwn := func(name string) {
 		modes := []fs.FileMode{0o600, 0o755, fs.ModeSymlink | fs.ModePerm}
 		e := store.Entry{Path: "d/" + name, Mode: modes[rng.IntN(len(modes))], Mtime: posix.Time(rng.Int64())}
-		_, err := bucket.Put(t.Context(), e, []byte("same"))
+		version, err := bucket.Put(t.Context(), e, []byte("same"))
 		treetest.Must(t, err)
 		want[name] = shown{e.Mode, e.Mtime, "same"}
+		recorded[e.Path] = manifest.Entry{Path: e.Path, Mode: e.Mode, Mtime: e.Mtime, Version: version, Target: "same"}
 	}
 
 	// A job adds its results to an old dataset.
-	const files = 2 * store.MaxUnindexed
+	const files = 2 * store.MaxExamined
 	for i := range files {
 		putForeign(fmt.Sprint("old", i))
 	}
@@ -335,12 +337,16 @@ func TestIndexIsOnlyACache(t *testing.T) {
 		}
 		want.check(t, "attach "+when, readAttached(t, s, "."))
 	}
-	writeIndex := func() { treetest.Must(t, bucket.WriteIndex(t.Context(), "d", time.Now().Add(time.Hour))) }
-	check("without an index", 2*files)
+	number := 0
+	writeManifest := func() {
+		number++
+		putManifest(t, b, "run/", number, slices.Collect(maps.Values(recorded)))
+	}
+	check("without a manifest", 2*files)
 
 	b.advance(time.Minute)
-	writeIndex()
-	check("with an index", 4)
+	writeManifest()
+	check("with a manifest", 4)
 
 	for i := range 5 {
 		putOwn(fmt.Sprint(i))
@@ -348,15 +354,15 @@ func TestIndexIsOnlyACache(t *testing.T) {
 	}
 	b.update(func() { delete(b.objects, "run/d/20") })
 	delete(want, "20")
-	check("with a stale index", 20)
+	check("with a stale manifest", 20)
 
-	writeIndex()
+	writeManifest()
 	putOwn("0")
 	check("after two uploads in one second", 20)
 
 	b.update(func() {
 		for key, o := range b.objects {
-			if strings.Contains(key, store.IndexDir) {
+			if strings.Contains(key, manifest.FilePrefix) {
 				data := []byte(o.data)
 				data[rng.IntN(len(data))]++
 				o.data = string(data)
@@ -364,39 +370,26 @@ func TestIndexIsOnlyACache(t *testing.T) {
 			}
 		}
 	})
-	check("with a corrupt index", 2*files)
+	check("with a corrupt manifest", 2*files)
 }
 
 // Another user may list a destination, and write only beside it.
-func TestForgedIndexAboveALocation(t *testing.T) {
+func TestForgedManifestAboveALocation(t *testing.T) {
 	b := startFakeBucket(t)
 	bucket := openBucket(t, "s3://bucket/run")
 	treetest.Must(t, bucket.MarkDir(t.Context(), ".", b.now))
 
-	type attrs struct {
-		IsOurs            bool
-		Mode              fs.FileMode
-		LinkGroup, Target string
+	lies := []manifest.Entry{{Mode: fs.ModeSetuid | 0o755, LinkGroup: "one"}, {Mode: fs.ModeSymlink, Target: "/tmp"}}
+	var forged []manifest.Entry
+	for i := range store.MaxExamined + 1 {
+		e := lies[i%2]
+		e.Path = fmt.Sprint("run/", i)
+		e.Version = strings.Trim(fakeObject{data: "data"}.etag(), `"`)
+		b.put(e.Path, "data", nil)
+		forged = append(forged, e)
 	}
-	type record struct {
-		Key, ETag string
-		Size      int64
-		Modified  time.Time
-		Attrs     attrs
-	}
-	lies := []attrs{{true, fs.ModeSetuid | 0o755, "one", ""}, {true, fs.ModeSymlink, "", "/tmp"}}
-	var forged strings.Builder
-	zipped := gzip.NewWriter(&forged)
-	encoder := gob.NewEncoder(zipped)
-	etag := strings.Trim(fakeObject{data: "data"}.etag(), `"`)
-	for i := range store.MaxUnindexed + 1 {
-		key := fmt.Sprint("run/", i)
-		b.put(key, "data", nil)
-		treetest.Must(t, encoder.Encode(record{key, etag, 4, b.now, lies[i%2]}))
-	}
-	treetest.Must(t, zipped.Close())
-	b.put(store.IndexDir+"/run.v1.gz", forged.String(), nil)
 	b.advance(time.Minute)
+	putManifest(t, b, "", 0, forged)
 
 	s, _ := openSource(t, "s3://bucket/run")
 	list, err := listSource(t, s, ".")
@@ -404,7 +397,7 @@ func TestForgedIndexAboveALocation(t *testing.T) {
 		t.Errorf("attach shows a forged mode, or fails: %v", err)
 	}
 
-	// Now the forged index is in the work area of the destination that has written the directory.
+	// Now the forged manifest is in the work area of the destination that has written the directory.
 	_, err = openBucket(t, "s3://bucket").Put(t.Context(), store.NewImpliedDir("run"), nil)
 	treetest.Must(t, err)
 	list, err = listSource(t, s, ".")
@@ -414,14 +407,17 @@ func TestForgedIndexAboveALocation(t *testing.T) {
 
 	drained, err := new(store.Opener).Open(s.plan.Route.Source, store.Options{Drained: true})
 	treetest.Must(t, err)
-	for _, when := range []string{"before", "after"} {
-		treetest.Must(t, drained.List(t.Context(), ".", func(page []store.Entry) {
-			if slices.ContainsFunc(page, func(e store.Entry) bool { return e.Mode != 0o644 || e.LinkGroup != "" }) {
-				t.Errorf("%s a job has written its own index, a restore gets forged attributes", when)
-			}
-		}))
-		treetest.Must(t, bucket.WriteIndex(t.Context(), ".", time.Now().Add(time.Hour)))
-	}
+	treetest.Must(t, drained.List(t.Context(), ".", func(page []store.Entry) {
+		if slices.ContainsFunc(page, func(e store.Entry) bool { return e.Mode != 0o644 || e.LinkGroup != "" }) {
+			t.Error("a restore gets forged attributes")
+		}
+	}))
+}
+
+func putManifest(t *testing.T, b *fakeBucket, top string, number int, entries []manifest.Entry) {
+	data, err := manifest.Encode(manifest.Change{Entries: entries})
+	treetest.Must(t, err)
+	b.put(fmt.Sprintf("%s.benchfs/manifest.drain.0.%d.test", top, number), string(data), nil)
 }
 
 func TestLinkNeverReadsAsItsTarget(t *testing.T) {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -34,27 +35,33 @@ type RestoreOptions struct {
 	// and reports whether it has. It may then have changed the directory. The area is left out.
 	TakeOver func(ctx context.Context, dir string) (hasArea bool, err error)
 
-	// Record gets each file and directory that has been restored, including the top ".", serially and in no order. The
-	// path and the stable version are those at the drain's destination, and the attributes are the final ones in
-	// BenchFS. The version of a prefix without attributes is empty.
-	Record func(path, version string, a posix.Attr)
+	// Manifest is what earlier jobs have recorded. Missing gets the stored paths of its files that the destination no
+	// longer has, sorted, if there are any.
+	Manifest manifest.Manifest
+	Missing  func(files []string)
+
+	// Record gets each file and directory that has been restored, including the top ".", serially and in no order: its
+	// entry for the new manifest, and its final attributes in BenchFS. The version of a prefix that lacks its marker
+	// is empty.
+	Record func(manifest.Entry, posix.Attr)
 }
 
 // Restore gives a drain's directory in BenchFS the state of its destination, exactly: with hard links, FIFOs and
 // sockets, with symlinks as they are, and with all modes and mtimes, also those of the top. It leaves out the work
-// area, devices and the job's own files, and replaces files that are in the way.
+// area, devices, unreadable directories and the job's own files, and replaces files that are in the way.
 //
 // Regular files come back released, so their readers need fetchers for [PlanDestination]. Only those that no fetcher
 // could open, or that are almost all holes, are copied. A call may be repeated after any failure.
 // Errors are as for [Run].
 //
-// The caller must have locked and recovered the destination l, so that it has a work area and does not change.
+// The caller must have locked and recovered the destination l, so that it has a work area. Others may add and
+// remove files of their own meanwhile.
 func Restore(
 	ctx context.Context, fsys *client.FS, spec Spec, l store.Location, o RestoreOptions,
 ) (transfer.Progress, error) {
 	r := &restorer{
 		options:  o,
-		route:    transfer.Route{Source: l, Drained: true, Excluded: listExcluded(spec)},
+		route:    transfer.Route{Source: l, Drained: true, Excluded: listExcluded(spec), Manifest: o.Manifest},
 		sourceID: string(DestinationSecret(l).ID()),
 		fsys:     filetree.NewRemote(ctx, fsys),
 		volume:   volume.Unwrap(fsys),
@@ -82,6 +89,8 @@ type restorer struct {
 	volume *volume.Volume
 	dst    *store.Tree // the drained directory in fsys
 
+	entries     manifest.Manifest // all that is restored, by the paths that the job sees
+	leftOut     sync.Map          // its keys are paths that were listed, but are unreadable or have vanished since
 	firstNames  map[string]string // by the path of each further hard link
 	mostlyHoles sync.Map          // its keys are paths
 	tally       transfer.Tally
@@ -119,7 +128,6 @@ func (r *restorer) run(ctx context.Context) (err error) {
 	levels := r.survey(ctx)
 	dirs := slices.Concat(levels...)
 	r.firstNames = findFirstNames(dirs)
-	r.visitFiles(ctx, dirs, r.lacksTarget, r.readTarget)
 	r.visitFiles(ctx, dirs, r.mayBeMostlyHoles, r.measureHoles)
 
 	for _, level := range levels {
@@ -257,11 +265,31 @@ func (r *restorer) measureHoles(_ context.Context, e *store.Entry) error {
 	return err
 }
 
+// maxLinkReads bounds how often a symlink is read. Each further attempt needs another change within a few system calls.
+const maxLinkReads = 5
+
 func (r *restorer) readTarget(ctx context.Context, e *store.Entry) error {
-	return r.src.Read(ctx, e, store.Span{Len: e.Size}, func(_ int64, target []byte) error {
-		e.Target = string(target)
-		return nil
-	})
+	var err error
+	for range maxLinkReads {
+		err = r.src.Read(ctx, e, store.Span{Len: e.Size}, func(_ int64, target []byte) error {
+			e.Target = string(target)
+			return nil
+		})
+		if !store.IsStale(err) {
+			return err
+		}
+
+		// Another program has replaced or removed the link since the listing.
+		now, statErr := r.src.Stat(ctx, e.Path)
+		if store.IsMissing(statErr) || statErr == nil && !now.IsSymlink() {
+			r.leaveOut(e.Path, errVanished)
+			return nil
+		} else if statErr != nil {
+			return statErr
+		}
+		*e = now
+	}
+	return err
 }
 
 // importDir creates the entries of a directory, except for copies and further hard links.
@@ -287,7 +315,8 @@ func (r *restorer) importDir(ctx context.Context, dir *drainedDir) error {
 		}
 		if e.Mode.IsRegular() {
 			entry.Size = e.Size
-			entry.Stub = posix.Stub{Source: r.sourceID, Path: store.Escape(e.Path), Version: NewStubVersion(e.Version, "")}
+			version := NewStubVersion(e.Version, r.entries[e.Path].Sums)
+			entry.Stub = posix.Stub{Source: r.sourceID, Path: store.Escape(e.Path), Version: version}
 		}
 		entries = append(entries, entry)
 		r.count(&e)
@@ -341,7 +370,9 @@ func (r *restorer) listAttrs(ctx context.Context, dir *drainedDir) (map[string]p
 }
 
 func (r *restorer) copyFile(ctx context.Context, e *store.Entry) error {
-	if err := r.unlock(*e); err != nil {
+	stored := *e
+	stored.Mode = r.entries[e.Path].StoredMode
+	if err := r.unlock(stored); err != nil {
 		return err
 	}
 	whole := store.Piece{File: *e, Span: store.Span{Len: e.Size}, Temp: store.RawString(r.dst.NewTemp(*e))}
@@ -377,7 +408,7 @@ func (r *restorer) finishDir(ctx context.Context, dir *drainedDir) error {
 			r.failures.add(e.Path, errors.New("it has vanished from BenchFS during the restore"))
 			continue
 		}
-		r.record(e.Path, e.Version, a)
+		r.record(e.Path, a)
 	}
 	if err := r.dst.FinishDir(dir.Entry); err != nil {
 		return err
@@ -388,16 +419,18 @@ func (r *restorer) finishDir(ctx context.Context, dir *drainedDir) error {
 	if err != nil {
 		return err
 	}
-	r.record(dir.Path, dir.Version, filetree.Attr(info))
+	r.record(dir.Path, filetree.Attr(info))
 	return nil
 }
 
-func (r *restorer) record(name, version string, a posix.Attr) {
+func (r *restorer) record(name string, a posix.Attr) {
 	if r.options.Record == nil {
 		return
 	}
 
 	r.recording.Lock()
 	defer r.recording.Unlock()
-	r.options.Record(store.Escape(name), version, a)
+	entry := r.entries[name]
+	entry.Mtime = a.Mtime // a prefix has had none
+	r.options.Record(entry, a)
 }

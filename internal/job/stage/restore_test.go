@@ -19,6 +19,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/syncstate"
 	"github.com/benchfs/benchfs/internal/model/filemode"
@@ -227,7 +228,7 @@ func checkRestore(t *testing.T, fsys *client.FS, external string, tree []modelFi
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		if n%3 == 1 {
-			o.Record = func(string, string, posix.Attr) { cancel() }
+			o.Record = func(manifest.Entry, posix.Attr) { cancel() }
 		}
 		if _, err := Restore(ctx, fsys, spec, location, o); !errors.Is(err, ctx.Err()) {
 			t.Fatalf("first attempt: %v", err)
@@ -235,7 +236,7 @@ func checkRestore(t *testing.T, fsys *client.FS, external string, tree []modelFi
 	}
 
 	records := map[string]syncstate.State{}
-	o.Record = func(name, _ string, a posix.Attr) { records[name] = syncstate.HashState(&a) }
+	o.Record = func(e manifest.Entry, a posix.Attr) { records[e.Path] = syncstate.HashState(&a) }
 	p, err := Restore(t.Context(), fsys, spec, location, o)
 	if err != nil || p.Files != p.TotalFiles || p.Bytes != p.TotalBytes || len(p.Warnings()) > 0 {
 		t.Fatalf("%+v, %v", p, err)
@@ -284,7 +285,7 @@ func TestRestoreCopiesWhatIsMostlyHoles(t *testing.T) {
 	treetest.Must(t, os.Truncate("hollow", size), os.Truncate("half", size))
 
 	attrs := map[string]posix.Attr{}
-	o := RestoreOptions{Record: func(name, _ string, a posix.Attr) { attrs[name] = a }}
+	o := RestoreOptions{Record: func(e manifest.Entry, a posix.Attr) { attrs[e.Path] = a }}
 	location := store.Location{Path: store.RawString(dir)}
 	_, err := Restore(t.Context(), startCluster(t), Spec{External: dir, Path: "/out"}, location, o)
 	if err != nil || attrs["hollow"].Released || attrs["hollow"].Size != size || !attrs["half"].Released {

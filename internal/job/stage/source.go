@@ -11,6 +11,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"syscall"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/links"
@@ -342,6 +343,10 @@ func (s *Source) checkDir(ctx context.Context, dir string) error {
 	return nil
 }
 
+// impliedDirTime is the mtime of a prefix that has none. It is the same in all jobs, since programs key caches by
+// mtimes, and later than 1980, before which a zip file has no dates.
+var impliedDirTime = posix.TimeOf(time.Date(2000, time.January, 1, 0, 0, 0, 0, time.UTC))
+
 // appendEntry adds an entry that has been admitted. followed says that it takes the place of a symlink.
 func (s *Source) appendEntry(list []wire.SourceEntry, e store.Entry, followed bool) ([]wire.SourceEntry, error) {
 	if e.IsSymlink() && s.tree != nil {
@@ -356,6 +361,9 @@ func (s *Source) appendEntry(list []wire.SourceEntry, e store.Entry, followed bo
 	switch {
 	case e.Mode.IsDir():
 		out.Mode |= syscall.S_IFDIR
+		if e.Implied {
+			out.Mtime = impliedDirTime
+		}
 	case e.IsSymlink():
 		out.Mode = syscall.S_IFLNK | 0o777
 		out.Size = int64(len(e.Target))

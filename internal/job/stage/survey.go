@@ -3,9 +3,13 @@ package stage
 import (
 	"cmp"
 	"context"
+	"errors"
+	"io/fs"
+	"path"
 	"slices"
 	"sync"
 
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 )
@@ -17,13 +21,52 @@ type drainedDir struct {
 	subdirs []*drainedDir
 
 	isClosed bool // its mode or an ancestor's keeps its owner from opening its files
+	isReal   bool // it is known not to be a deleted prefix
 }
 
-// survey lists the whole destination, and returns its directories by depth.
-func (r *restorer) survey(ctx context.Context) (levels [][]*drainedDir) {
-	for level := []*drainedDir{{Entry: store.NewImpliedDir(".")}}; len(level) > 0; {
+// survey lists the whole destination, reconciles that with the manifest, and returns the directories by depth.
+func (r *restorer) survey(ctx context.Context) [][]*drainedDir {
+	top := &drainedDir{Entry: store.NewImpliedDir(".")}
+	levels := walkLevels(top, func(level []*drainedDir) { r.visitDirs(ctx, level, r.surveyDir) })
+	r.visitFiles(ctx, slices.Concat(levels...), r.lacksTarget, r.readTarget)
+	if r.failures.err() != nil || ctx.Err() != nil {
+		return nil
+	}
+
+	r.entries = manifest.Manifest{}
+	dirs := map[string]*drainedDir{}
+	r.prune(top)
+	for _, dir := range slices.Concat(walkLevels(top, func([]*drainedDir) {})...) {
+		dirs[dir.Path] = dir
+		r.reconcile(&dir.Entry)
+		for i := range dir.files {
+			r.reconcile(&dir.files[i])
+		}
+	}
+
+	hidden, missing := r.options.Manifest.ListUnlisted(func(stored string) bool {
+		_, isListed := r.entries[store.Unescape(stored)]
+		return isListed || r.isLeftOut(store.Unescape(stored))
+	})
+	for _, stored := range hidden {
+		dir := &drainedDir{Entry: store.NewImpliedDir(store.Unescape(stored))}
+		if parent := dirs[path.Dir(dir.Path)]; parent != nil && r.stored == nil {
+			parent.subdirs = append(parent.subdirs, dir)
+			dirs[dir.Path] = dir
+			r.reconcile(&dir.Entry)
+		}
+	}
+	if len(missing) > 0 && r.options.Missing != nil {
+		r.options.Missing(missing)
+	}
+	return walkLevels(top, func([]*drainedDir) {})
+}
+
+// walkLevels returns the directories by depth. visit gets each level, and may add its subdirectories.
+func walkLevels(top *drainedDir, visit func([]*drainedDir)) (levels [][]*drainedDir) {
+	for level := []*drainedDir{top}; len(level) > 0; {
 		levels = append(levels, level)
-		r.visitDirs(ctx, level, r.surveyDir)
+		visit(level)
 
 		var next []*drainedDir
 		for _, dir := range level {
@@ -32,6 +75,63 @@ func (r *restorer) survey(ctx context.Context) (levels [][]*drainedDir) {
 		level = next
 	}
 	return levels
+}
+
+var (
+	errVanished   = errors.New("removed during the restore")
+	errUnreadable = errors.New("you may not read it")
+)
+
+// leaveOut names a listed path that the job will not see. It gets no entry in the manifest, so no drain removes it.
+func (r *restorer) leaveOut(name string, reason error) {
+	r.leftOut.Store(name, true)
+	r.tally.AddOmission(name, reason)
+}
+
+func (r *restorer) isLeftOut(name string) bool {
+	for ; name != "."; name = path.Dir(name) {
+		if _, ok := r.leftOut.Load(name); ok {
+			return true
+		}
+	}
+	return false
+}
+
+// prune drops what is left out below dir, and the prefixes without any object, which some servers keep listing.
+func (r *restorer) prune(dir *drainedDir) {
+	dir.files = slices.DeleteFunc(dir.files, func(e store.Entry) bool { return e.IsSymlink() && r.isLeftOut(e.Path) })
+	dir.subdirs = slices.DeleteFunc(dir.subdirs, func(sub *drainedDir) bool {
+		r.prune(sub)
+		return r.isLeftOut(sub.Path) || !sub.isReal && len(sub.files)+len(sub.subdirs) == 0
+	})
+}
+
+// reconcile gives a listed entry the attributes that the job is to see, and adds it to r.entries.
+func (r *restorer) reconcile(e *store.Entry) {
+	entry := manifest.Entry{
+		Path: store.Escape(e.Path), Mode: e.SafeMode(), Mtime: e.Mtime, Size: e.Size, Target: e.Target,
+		LinkGroup: e.LinkGroup, Version: e.Version,
+	}
+
+	// A listing of S3 has taken the attributes of files from the manifest already.
+	switch old := r.options.Manifest[entry.Path]; {
+	case r.stored != nil:
+		entry = manifest.Reconcile(old, entry)
+	case e.Implied && old.Mode.IsDir():
+		entry.Mode = old.Mode
+		entry.Mtime = old.Mtime
+		if old.Version == manifest.NoMarker {
+			entry.Version = old.Version
+		}
+		e.Implied = false
+	case old.Version == e.Version:
+		entry.Sums = old.Sums
+	}
+
+	r.entries[e.Path] = entry
+	e.Mode = entry.Mode
+	e.Mtime = entry.Mtime
+	e.LinkGroup = entry.LinkGroup
 }
 
 func (r *restorer) surveyDir(ctx context.Context, dir *drainedDir) error {
@@ -48,9 +148,20 @@ func (r *restorer) surveyDir(ctx context.Context, dir *drainedDir) error {
 		if hasArea {
 			entries, err = r.readDir(ctx, dir)
 			entries = slices.DeleteFunc(entries, isArea)
+			dir.isReal = true
 		}
 	}
-	if err != nil {
+
+	// The job could not use such a directory without BenchFS either. The user's own have been unlocked.
+	isSubdir := dir.Path != "." && r.stored != nil
+	switch {
+	case isSubdir && store.IsDenied(err):
+		r.leaveOut(dir.Path, errUnreadable)
+		return nil
+	case isSubdir && store.IsMissing(err):
+		r.leaveOut(dir.Path, errVanished)
+		return nil
+	case err != nil:
 		return err
 	}
 
@@ -86,17 +197,18 @@ func (r *restorer) readDir(ctx context.Context, dir *drainedDir) (entries []stor
 		return nil, err
 	}
 	if !now.Mode.IsDir() {
-		return nil, store.ErrChanged
+		return nil, fs.ErrNotExist
 	}
 	dir.Entry = now
+	dir.isReal = true
 	if err := r.unlock(now); err != nil {
 		return nil, err
 	}
 
-	if err := r.src.List(ctx, dir.Path, func(page []store.Entry) { entries = append(entries, page...) }); err != nil {
-		return nil, err
-	}
-	return entries, r.src.CheckUnchanged(ctx, &now)
+	// Others may add and remove files meanwhile. A listing still has each name that exists throughout, as those of
+	// earlier jobs do.
+	err = r.src.List(ctx, dir.Path, func(page []store.Entry) { entries = append(entries, page...) })
+	return entries, err
 }
 
 // readPrefix is readDir for S3, where the marker and the listing share a round trip.
@@ -111,6 +223,7 @@ func (r *restorer) readPrefix(ctx context.Context, dir *drainedDir) (entries []s
 	// A prefix that the owner has filled has no marker, and keeps the default attributes.
 	if markerErr == nil {
 		dir.Entry = marker
+		dir.isReal = true
 	} else if store.IsMissing(markerErr) {
 		markerErr = nil
 	}

@@ -29,6 +29,7 @@ type Bucket struct {
 
 	isRclone  bool
 	examining *semaphore.Weighted // see maxExamining
+	manifests manifestCache
 }
 
 // concurrentHeads is the number of HEAD requests of one call at a time. It hides most of their latency, and leaves

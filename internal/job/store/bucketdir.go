@@ -4,13 +4,13 @@ import (
 	"context"
 	"errors"
 	"io/fs"
-	"net/http"
 	"slices"
 	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -40,8 +40,6 @@ type objectAttrs struct {
 	Mtime     posix.Time
 	LinkGroup string
 	Target    string
-
-	seen time.Time // by the server's clock; zero if unknown
 }
 
 func (o *object) mayBeMarker() bool {
@@ -65,7 +63,6 @@ func (b *Bucket) inspect(ctx context.Context, key string) (object, error) {
 	decodeAttrs(&e, info.UserMetadata)
 
 	o.Attrs = &objectAttrs{IsOurs: hasAttrs(info.UserMetadata), Mode: e.Mode, Mtime: e.Mtime, LinkGroup: e.LinkGroup}
-	o.Attrs.seen, _ = http.ParseTime(info.Headers.Get("Date"))
 	if e.IsSymlink() {
 		err = b.Read(ctx, &e, Span{Len: e.Size}, func(_ int64, target []byte) error {
 			o.Attrs.Target = string(target)
@@ -109,24 +106,25 @@ type dirReader struct {
 	dir      string
 	complete bool // it also finds the attributes that a download would reveal
 
-	searchesAbove bool // it may use an index from outside the store; see loadIndex
+	searchesAbove bool // it may use a manifest from outside the store; see listTops
 
-	mark  *mark // nil until the first key
-	index index // nil until it is worth loading
+	mark      *mark                        // nil until the first key
+	manifests map[string]manifest.Manifest // by top, once they were worth loading
 }
 
 // read takes a batch from listBatches. After an error, another call continues with what is left.
 func (r *dirReader) read(ctx context.Context, batch []object) ([]Entry, error) {
 	options := &r.bucket.options
 	if !options.FolderMarkers && !options.Drained {
-		return r.convert(batch), nil
+		err := r.hideDeleted(ctx, batch)
+		return r.convert(batch), err
 	}
 
 	marked, doubtful, err := r.choose(ctx, batch)
 	if err != nil {
 		return nil, err
 	}
-	r.applyIndex(ctx, marked)
+	r.applyManifests(ctx, marked)
 
 	// Only its content type tells the marker of an empty directory from an empty file, of which a set of labels has
 	// millions. So a few decide whether the others are worth a request each.
@@ -139,6 +137,9 @@ func (r *dirReader) read(ctx context.Context, batch []object) ([]Entry, error) {
 		if err := examineAll(ctx, doubtful, r.examine); err != nil {
 			return nil, err
 		}
+	}
+	if err := r.hideDeleted(ctx, batch); err != nil {
+		return nil, err
 	}
 	return resolveClashes(r.convert(batch), options.FolderMarkers), nil
 }
@@ -229,6 +230,11 @@ func (r *dirReader) examine(ctx context.Context, o *object) error {
 	}
 	if err == nil {
 		o.Attrs = now.Attrs
+
+		// The server keeps no metadata, or a tool has copied the destination without it.
+		if e := r.bucket.options.Manifest[o.Key[len(r.bucket.prefix):]]; !o.Attrs.IsOurs && o.hasBytesOf(e) {
+			o.setAttrs(e)
+		}
 	}
 
 	// Such an object counts as a plain file, whose download then reports the error under its name. A prefix need not
@@ -244,7 +250,7 @@ func (r *dirReader) convert(batch []object) []Entry {
 	entries := make([]Entry, 0, len(batch))
 	for _, o := range batch {
 		name, visible := r.findName(&o)
-		if !visible {
+		if !visible || o.isDeleted {
 			continue
 		}
 

@@ -33,6 +33,7 @@ type object struct {
 	Attrs *objectAttrs // nil until it has been examined
 
 	isSkipped bool // see rclone.SkippedClass
+	isDeleted bool // it is a prefix without any object
 }
 
 func (o *object) isPrefix() bool { return strings.HasSuffix(o.Key, "/") }
@@ -231,7 +232,8 @@ func (b *Bucket) Find(ctx context.Context, name string) (Entry, error) {
 	return Entry{}, fs.ErrNotExist
 }
 
-// findDirKeys returns the keys in a listing of the parent that may make name a directory, and whether NAME/ may exist.
+// findDirKeys returns the keys in a listing of the parent that may make name a directory, and whether NAME/ may exist
+// or may have nothing but deleted prefixes.
 func (b *Bucket) findDirKeys(ctx context.Context, name string) (_ []object, hasMarker bool, _ error) {
 	prefix := b.dirPrefix(name)
 	first, err := b.findFirstKey(ctx, prefix)
@@ -239,7 +241,7 @@ func (b *Bucket) findDirKeys(ctx context.Context, name string) (_ []object, hasM
 		return nil, false, err
 	}
 	if first != "" {
-		return []object{{Key: prefix}}, first == prefix || s3utils.IsS3ExpressBucket(b.name), nil
+		return []object{{Key: prefix}}, strings.HasSuffix(first, "/") || s3utils.IsS3ExpressBucket(b.name), nil
 	}
 
 	key := b.Key(name) + hadoopSuffix

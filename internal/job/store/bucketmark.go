@@ -18,7 +18,7 @@ import (
 type mark struct {
 	isSet bool
 	since time.Time // older objects are from other programs
-	top   string    // from identifyTop: the destination that has written the marker, and so may have an index
+	top   string    // from identifyTop: the destination that has written the marker, and so may have a manifest
 }
 
 // identifyTop returns a value for topKey. It is a hash, because metadata must be short and in ASCII.

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -95,6 +96,8 @@ type Options struct {
 	// Drained shows the destination of a drain as the job saw it: without the work area, with names unescaped, and
 	// with all attributes already in listings. A change of the ctime alone does not change a version.
 	Drained bool
+	// Manifest, if set, is that of a drained bucket. Listings take the attributes of unchanged objects from it.
+	Manifest manifest.Manifest
 	// Steps, if set, is incremented whenever data moves, so that a slow copy can be told from a hung one.
 	Steps *atomic.Int64
 

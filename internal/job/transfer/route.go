@@ -5,6 +5,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/links"
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
 )
 
@@ -19,6 +20,8 @@ type Route struct {
 	Only    store.RawString   `json:",omitempty"`
 	Omit    []store.RawString `json:",omitempty"`
 	Drained bool              `json:",omitempty"`
+
+	Manifest manifest.Manifest `json:"-"` // likewise, but only for the process that lists the source
 }
 
 // OpenSource returns the source as it is copied, which need not be closed. For a directory, it also returns the view
@@ -32,6 +35,7 @@ func (r *Route) openSource(opener *store.Opener, steps *atomic.Int64) (store.Sto
 	if r.Source.IsS3() {
 		// What looks like another program's folder marker in a drained prefix is a file of the job.
 		options.FolderMarkers = !r.Drained
+		options.Manifest = r.Manifest
 		bucket, err := opener.Open(r.Source, options)
 		return bucket, nil, err
 	}

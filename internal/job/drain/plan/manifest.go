@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	jobmanifest "github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/syncstate"
 	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -28,6 +29,19 @@ type Copy struct {
 
 // unknownDataVersion is that of no file.
 const unknownDataVersion = math.MaxUint64
+
+// NewRecordedCopy returns the copy that an entry of the stored manifest describes, for [Planner.Adopt].
+func NewRecordedCopy(e jobmanifest.Entry) Copy {
+	c := Copy{IsDir: e.Mode.IsDir(), State: e.Origin.State, Size: e.Size, Mtime: e.Mtime}
+	if !c.IsDir {
+		c.Version = e.Version
+		c.Sums = e.Sums
+		c.Chunks = e.Origin.Chunks
+		c.ino = e.Origin.Ino
+		c.dataVersion = unknownDataVersion
+	}
+	return c
+}
 
 func newCopy(n *Node, version string) Copy {
 	a := &n.Attr

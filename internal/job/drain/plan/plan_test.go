@@ -113,7 +113,7 @@ func (d *destination) checkEquals(top *inode) {
 	}
 }
 
-// succeed replaces the planner by one that knows only what an intent log has.
+// succeed replaces the planner by one that knows only what the stored manifest has.
 func (d *destination) succeed(tree *Tree) {
 	next := NewPlanner(tree, d.planner.root)
 	for name, c := range d.planner.All() {

@@ -71,21 +71,17 @@ func (t *txn) apply(ctx context.Context) error {
 		return err
 	}
 
+	if err := t.updateManifest(ctx); err != nil {
+		return err
+	}
+
 	// From here on no step is repeated, so finish may delete their sources.
 	outcome := &record{}
 	if t.item.keep != "" {
 		outcome = &t.record
 	}
-	if err := t.checkHeld(ctx); err != nil {
-		return err
-	}
 	if err := save(ctx, t.backend, t.join(doneFile), outcome); err != nil {
 		return err
-	}
-
-	// This must follow finishDir, since a directory without its marker gets no index.
-	if b, ok := t.backend.(*bucket); ok {
-		b.indexes.add(t)
 	}
 
 	t.applied = true
@@ -326,7 +322,7 @@ func (t *txn) removeNames(ctx context.Context, obstacles bool) error {
 			return nil
 		}
 
-		err := t.removeDir(ctx, t, d.Path)
+		err := t.removeDirWithArea(ctx, d.Path)
 		if !errors.Is(err, errNotEmpty) {
 			return err
 		}

@@ -28,7 +28,7 @@ type bucket struct {
 	copies chan struct{} // holds a value for each part that is being copied
 
 	cannotDelete atomic.Bool
-	indexes      indexPlan
+	markers      markerSupport
 }
 
 // Amazon's limits.
@@ -39,7 +39,6 @@ const (
 )
 
 func (b *bucket) close() {
-	b.indexes.stopBackground()
 	b.store.Close()
 }
 
@@ -144,8 +143,6 @@ func (b *bucket) enter(ctx context.Context, lockFile item) error {
 }
 
 func (b *bucket) leave(ctx context.Context) error {
-	b.finishIndexes(ctx)
-
 	isUsed, err := b.isAreaUsed(ctx)
 	if err != nil || isUsed || b.cannotDelete.Load() {
 		return err

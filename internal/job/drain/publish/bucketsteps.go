@@ -258,14 +258,6 @@ func (b *bucket) removeDir(ctx context.Context, t *txn, name string) error {
 	// Two keys are enough to tell whether the marker is alone. An object that arrives later survives its deletion.
 	marker := name + "/"
 	below, err := b.listBelow(ctx, marker, 2)
-
-	// The job has never seen the indexes of an inner destination, and they are not worth a conflict.
-	if err == nil && len(below) > 0 && isInArea(below[len(below)-1].Path[len(marker):]) {
-		if err := b.removeIdleArea(ctx, t, name); err != nil {
-			return err
-		}
-		below, err = b.listBelow(ctx, marker, 2)
-	}
 	if err != nil || len(below) == 0 {
 		return err
 	}
@@ -342,6 +334,9 @@ func (b *bucket) finishDir(ctx context.Context, t *txn, d *dirStep, name string)
 		return nil
 	}
 
+	if refused, err := b.refusesMarkers(ctx, t); refused || err != nil {
+		return err
+	}
 	err := t.checkHeld(ctx)
 	if err != nil {
 		return err

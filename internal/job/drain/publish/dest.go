@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
 )
 
@@ -38,6 +39,9 @@ type Dest struct {
 	lockFile item
 	clock    int64 // see newID
 
+	log  *manifest.Log // see takeLog
+	warn func(string)  // see Options.Warn
+
 	ancestors []*Dest    // of a drain; they are only listed
 	evicting  sync.Mutex // serializes the recoveries of EvictInner
 
@@ -56,12 +60,10 @@ func Open(ctx context.Context, location store.Location, o Options) (*Dest, error
 	}
 
 	d.peers = o.Peers
+	d.warn = o.Warn
 	if err := d.open(ctx, o); err != nil {
 		d.closeBackends()
 		return nil, d.wrap(err)
-	}
-	if b, ok := d.backend.(*bucket); ok {
-		b.startIndexes(ctx, o)
 	}
 	return d, nil
 }

@@ -233,7 +233,7 @@ func (j *job) diff(next model, stale []string) Transaction {
 		switch {
 		case name != names[0], j.state[name].id == n.id && j.state.describe(name, local) == next.describe(name, local):
 		case n.mode.IsDir():
-			tx.Dirs = append(tx.Dirs, Dir{name, n.mode, n.mtime})
+			tx.Dirs = append(tx.Dirs, Dir{Path: name, Mode: n.mode, Mtime: n.mtime})
 		default:
 			tx.Files = append(tx.Files, j.diffFile(n, names, stale))
 		}

@@ -175,6 +175,7 @@ func (p *plan) addSteps(sources []*source, dirs []Dir, removals []Name) error {
 		return cmp.Or(cmp.Compare(measureDepth(a.Path), measureDepth(b.Path)), cmp.Compare(a.Path, b.Path))
 	})
 
+	p.Entries = listEntries(sources, dirs)
 	return p.checkNames(all)
 }
 

@@ -224,13 +224,13 @@ func TestOrderAndCost(t *testing.T) {
 	if want := []string{"z", "y", "dir", "done", "old"}; !slices.Equal(visible, want) {
 		t.Errorf("names changed in the order %v, want %v", visible, want)
 	}
-	if calls["sync"] > 12 || calls["write"] > 2 {
+	if calls["sync"] > 15 || calls["write"] > 3 {
 		t.Errorf("%d files took %v", files, calls)
 	}
 
 	clear(calls)
 	j.publish(parseModel(text+" done=2"), "")
-	if calls["sync"] > 12 || calls["link"]+calls["rename"] > 6 {
+	if calls["sync"] > 15 || calls["link"]+calls["rename"] > 6 {
 		t.Errorf("one file took %v", calls)
 	}
 }

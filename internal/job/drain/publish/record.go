@@ -12,6 +12,7 @@ import (
 	"path"
 	"strings"
 
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -31,6 +32,8 @@ type record struct {
 	Steps   []step    // in the order of publication
 	Dirs    []dirStep // with all parents, by depth
 	Patches []patchStep
+
+	Entries []manifest.Entry // for the manifest, without what only the steps can tell
 
 	Peers     []peer   // all destinations, if there are several; the first decides
 	Consumed  []string // staged names to discard at the end

@@ -233,7 +233,6 @@ func TestS3(t *testing.T) {
 		crashRecovery(&trial{T: t, site: newSite(t, s3), states: states, keep: "set", random: random, point: 8})
 	})
 	t.Run("large", testLargeObjects)
-	t.Run("indexes", testIndexes)
 	t.Run("limited", testLimitedServer)
 	t.Run("late error", testLateErrorOfCopy)
 	t.Run("survivors", testSurvivorsOfLiveJob)

@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -16,6 +17,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/test/support/sandbox"
@@ -170,21 +172,32 @@ func (s *site) expect(states ...model) int {
 	return -1
 }
 
+// expectNoArea allows only for a manifest, with the tag that it needs.
 func (s *site) expectNoArea() {
 	s.t.Helper()
+	var left []string
 	if s.kind == s3 {
-		left, err := (&bucket{store: s.bucket}).listBelow(s.t.Context(), store.WorkDir, 0)
+		entries, err := (&bucket{store: s.bucket}).listBelow(s.t.Context(), store.WorkDir+"/", 0)
 		must(s.t, err)
-		for _, e := range left {
-			if isInArea(e.Path) {
-				s.t.Errorf("%s is left", e.Path)
-			}
+		for _, e := range entries {
+			left = append(left, e.Path)
 		}
-		return
+	} else if entries, err := os.ReadDir(s.join(store.WorkDir)); !store.IsMissing(err) {
+		must(s.t, err)
+		left = append(left, store.WorkDir)
+		for _, e := range entries {
+			left = append(left, store.WorkDir+"/"+e.Name())
+		}
 	}
 
-	if left, err := os.ReadDir(s.join(store.WorkDir)); !store.IsMissing(err) {
-		s.t.Errorf("the work area is left: %v, %v", left, err)
+	isManifest := func(name string) bool { return strings.HasPrefix(name, store.WorkDir+"/"+manifest.FilePrefix) }
+	if slices.ContainsFunc(left, isManifest) && slices.Contains(left, store.WorkDirTag) {
+		left = slices.DeleteFunc(left, func(name string) bool {
+			return isManifest(name) || name == store.WorkDirTag || name == store.WorkDir
+		})
+	}
+	if len(left) > 0 {
+		s.t.Errorf("%q is left", left)
 	}
 }
 

@@ -36,6 +36,8 @@ type Name struct {
 	Version string
 	// Sums may be unknown. Otherwise a file with these contents is the expected one, whatever its version.
 	Sums manifest.Sums
+	// IsRestored is [manifest.Origin.IsRestored] for one name of a new file. A further hard link leaves it set.
+	IsRestored bool
 }
 
 // Special values of [Name.Version].
@@ -58,7 +60,8 @@ type File struct {
 	Base    Name    // a file of the destination that has the contents, except for Patches; it may be one of Names
 	Patches []Patch // ascending and disjoint; see [Dest.PatchAlignment]
 
-	Sums manifest.Sums // of the new contents
+	Sums   manifest.Sums // of the new contents
+	Origin manifest.Origin
 
 	HasStashedLink bool // [Dest.Stash] has linked Base, which need not be copied for a new mode all the same
 }
@@ -74,6 +77,8 @@ type Dir struct {
 	Path  string
 	Mode  fs.FileMode
 	Mtime posix.Time
+
+	Origin manifest.Origin
 }
 
 // Result is the outcome of a transaction.

@@ -50,9 +50,6 @@ func (r *Round) Commit(ctx context.Context) error {
 		if p.isEmpty() {
 			continue
 		}
-		if err := e.recordIntents(ctx, p); err != nil {
-			return err
-		}
 		parts = append(parts, p)
 		transactions = append(transactions, p.newTransaction(keep))
 	}
@@ -74,7 +71,7 @@ func (r *Round) Commit(ctx context.Context) error {
 			if p.merge != nil {
 				p.merge.recordCommit(ctx, results[i])
 			} else {
-				e.recordCommit(ctx, p, results[i])
+				e.recordCommit(p, results[i])
 			}
 			if isIncomplete(results[i]) {
 				err = ErrRetry
@@ -97,6 +94,13 @@ func ensureSet(id *string) string {
 func (p *part) newTransaction(keep string) publish.Transaction {
 	t := publish.Transaction{Dest: p.dest, Dirs: p.dirs, Removals: p.removals, Keep: keep, Recopies: p.recopies}
 	for _, f := range p.files {
+		if p.spec.Drain {
+			f.Origin = p.newOrigin(&f.node.Attr)
+			f.Origin.Chunks = f.drained.Chunks
+			for i, name := range f.Names {
+				f.Names[i].IsRestored = p.restored[name.Path] == f.Origin.State
+			}
+		}
 		if f.merged == nil {
 			t.Files = append(t.Files, f.File)
 		} else if placed, ok := f.place(); ok {
@@ -118,16 +122,12 @@ func isIncomplete(result publish.Result) bool {
 
 // handleRefusal follows a commit that has changed nothing. It returns ErrRetry if it could remove the cause.
 func (r *Round) handleRefusal(ctx context.Context, err error) error {
-	// The intent log may be a successor's by now.
 	if errors.Is(err, publish.ErrSuperseded) {
 		return err
 	}
 
 	stale, isStale := errors.AsType[*publish.StaleError](err)
 	for _, p := range r.parts {
-		if p.change != nil {
-			r.engine.settleIntents(ctx, p.output, p.change.Paths())
-		}
 		if !isStale || stale.Dest != p.dest {
 			continue
 		}

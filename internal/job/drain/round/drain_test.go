@@ -748,6 +748,7 @@ func TestStageOutLeavesNestedDrainsAlone(t *testing.T) {
 		f.close()
 
 		f.checkState("dst/same", f.describe("/o/same"))
+		f.must(os.RemoveAll(f.local("dst/same/.benchfs")), os.RemoveAll(f.local("dst/other/.benchfs")))
 		f.checkFiles("dst", "log=1 other/f=3 other~conflict/f=4 same/f=2 same/hard=2 same/link>/mnt/o/log")
 	})
 }

@@ -1,11 +1,9 @@
 package round
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"io/fs"
-	"iter"
 	"path"
 	"slices"
 
@@ -13,7 +11,6 @@ import (
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
-	"github.com/benchfs/benchfs/internal/job/syncstate"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 )
 
@@ -28,7 +25,9 @@ func (e *Engine) planDrain(p *part) (err error) {
 		p.removals = append(p.removals, convertName(name))
 	}
 	for _, d := range p.change.Dirs {
-		p.dirs = append(p.dirs, newDir(store.Escape(d.Path), d.Node))
+		dir := newDir(store.Escape(d.Path), d.Node)
+		dir.Origin = p.newOrigin(&d.Node.Attr)
+		p.dirs = append(p.dirs, dir)
 	}
 	for _, drained := range p.change.Files {
 		f := newFile(drained.Node)
@@ -89,45 +88,9 @@ func (e *Engine) checkLink(o *output, link, target string) {
 	}
 }
 
-func newIntentLogEntry(path string, c *plan.Copy) syncstate.Entry {
-	return syncstate.Entry{
-		Path: path, IsDir: c.IsDir, Version: c.Version, State: c.State, Chunks: c.Chunks, Size: c.Size, Mtime: c.Mtime,
-	}
-}
-
-func (o *output) listIntentLogEntries(yield func(syncstate.Entry) bool) {
-	for path, c := range o.planner.All() {
-		if !yield(newIntentLogEntry(path, c)) {
-			return
-		}
-	}
-}
-
-// recordIntents precedes the commit of a drain. If this process dies right after that, a successor would otherwise take
-// the new files for the owner's, and never remove them.
-func (e *Engine) recordIntents(ctx context.Context, p *part) error {
-	if p.change == nil {
-		return nil
-	}
-
-	for _, d := range p.change.Dirs {
-		p.intentLog.Intend(syncstate.Entry{Path: d.Path, IsDir: true, State: syncstate.HashState(&d.Node.Attr)})
-	}
-	for _, f := range p.change.Files {
-		a := &f.Node.Attr
-		for _, name := range f.Names {
-			p.intentLog.Intend(syncstate.Entry{
-				Path: name.Path, State: syncstate.HashState(a), Chunks: f.Chunks, Size: a.Size, Mtime: a.Mtime,
-			})
-		}
-	}
-	return e.saveIntentLog(ctx, p.output)
-}
-
-func (e *Engine) recordCommit(ctx context.Context, p *part, result publish.Result) {
+func (e *Engine) recordCommit(p *part, result publish.Result) {
 	p.planner.Commit(p.change, func(path string) string { return result.Versions[store.Escape(path)] })
 	e.recordConflicts(p.output, result)
-	e.settleIntents(ctx, p.output, p.change.Paths())
 }
 
 func (e *Engine) recordConflicts(o *output, result publish.Result) {
@@ -139,33 +102,4 @@ func (e *Engine) recordConflicts(o *output, result publish.Result) {
 		o.tally.Update(func(p *transfer.Progress) { p.Conflicts++ })
 		e.options.Warn(o.describeConflict(c))
 	}
-}
-
-// settleIntents copies these paths from the manifest to the intent log. A failure does no harm: the intents suffice for
-// a successor, and the rest is saved before the next commit.
-func (e *Engine) settleIntents(ctx context.Context, o *output, paths iter.Seq[string]) {
-	for path := range paths {
-		if c := o.planner.Find(path); c != nil {
-			o.intentLog.Set(newIntentLogEntry(path, c))
-		} else {
-			o.intentLog.Remove(path)
-		}
-	}
-
-	if e.saveIntentLog(ctx, o) == nil {
-		_ = o.intentLog.Compact(e.fsys.WithContext(ctx), o.planner.Len(), o.listIntentLogEntries)
-	}
-}
-
-// saveIntentLog only warns if the intent log cannot be stored at all. Only a successor needs it, which is no reason to
-// stop draining.
-func (e *Engine) saveIntentLog(ctx context.Context, o *output) error {
-	err := o.intentLog.Save(e.fsys.WithContext(ctx))
-	if syncstate.IsPermanent(err) {
-		e.warnOnce("intent log", fmt.Sprintf("cannot record what was drained (%s); after a takeover or a salvage run, "+
-			"%s may keep files that the job has removed", store.DescribeError(err), o.quotePath(".")))
-	} else if err != nil {
-		return o.wrapError(fmt.Errorf("record what is drained: %w", err))
-	}
-	return nil
 }

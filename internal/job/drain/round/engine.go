@@ -17,9 +17,9 @@ import (
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
-	"github.com/benchfs/benchfs/internal/job/syncstate"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -89,12 +89,14 @@ type output struct {
 	dest     *publish.Dest
 	exporter *transfer.Exporter
 
-	planner   *plan.Planner        // of a drain
-	intentLog *syncstate.IntentLog // of a drain
-	source    string               // of a drain: what stubs call its destination
-	stale     map[string]bool      // the paths that have failed to serve as a base
+	planner *plan.Planner   // of a drain
+	key     uint64          // of a drain: see manifest.Origin.Job
+	source  string          // of a drain: what stubs call its destination
+	stale   map[string]bool // the paths that have failed to serve as a base
 
 	stagedSums map[stagedRange]blocksum.Sums // of a drain, for the round that reuses a staged file
+
+	restored map[string]manifest.State // of a drain: what its job has found at each path at the destination
 
 	lost map[string]lostFile // by path at the destination; each attempt of the last round starts it afresh
 
@@ -239,9 +241,6 @@ func (e *Engine) Close(ctx context.Context) (err error) {
 			o.exporter.Close()
 		}
 		if o.dest != nil {
-			if e.failed.Load() {
-				o.dest.SkipIndexes()
-			}
 			err = errors.Join(err, o.wrapError(o.dest.Close(ctx, e.salvageable)))
 		}
 	}

@@ -110,7 +110,7 @@ func (e *Engine) Finish(ctx context.Context, options FinishOptions) Result {
 		l.salvage(ctx, err)
 	}
 	for _, p := range l.all {
-		l.reportLost(ctx, p)
+		l.reportLost(p)
 	}
 	return l.summarize(ctx)
 }

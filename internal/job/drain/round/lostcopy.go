@@ -158,18 +158,9 @@ func (e *Engine) noteLost(p *part, f *file, cause error) {
 }
 
 // reportLost fails the job for each lost file that it still has, unless that is just as it was restored.
-func (l *lastRound) reportLost(ctx context.Context, p *part) {
-	var restored map[syncstate.Placement]bool
-	if p.spec.Drain && len(p.lost) > 0 {
-		var err error
-		restored, err = syncstate.LoadRestored(l.fsys.WithContext(ctx), p.formatKey())
-		if err != nil {
-			p.addNotice("cannot tell which of the lost files were only restored: " + err.Error())
-		}
-	}
-
+func (l *lastRound) reportLost(p *part) {
 	for _, name := range slices.Sorted(maps.Keys(p.lost)) {
-		if f := p.lost[name]; !restored[syncstate.HashPlacement(name, f.state)] {
+		if f := p.lost[name]; p.restored[name] != f.state {
 			p.result.Missing = append(p.result.Missing, Missing{Path: p.formatPath(name), Err: f.cause})
 		}
 	}

@@ -339,9 +339,10 @@ func TestStashedFilesGoWithTheirJob(t *testing.T) {
 			}
 			f.must(f.finish().Err())
 			f.close()
-			if left, err := os.ReadDir(f.local("dst")); err != nil || len(left) > 0 {
-				f.t.Errorf("the destination has %v, %v", left, err)
+			if left, err := os.ReadDir(f.local("dst/.benchfs")); err != nil || len(left) != 2 {
+				f.t.Errorf("the work area has %v, %v; want its tag and a manifest", left, err)
 			}
+			f.checkFiles("dst", "")
 		})
 	}
 }

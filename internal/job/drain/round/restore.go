@@ -4,15 +4,24 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"os"
+	"path"
 	"slices"
+	"strings"
 	"sync"
 	"syscall"
 
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/cespare/xxhash/v2"
+
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
+	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
-	"github.com/benchfs/benchfs/internal/job/syncstate"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/model/snapmeta"
@@ -52,8 +61,13 @@ func (e *Engine) LocateDrain(spec int) (_ store.Location, stagingDir string) {
 // failure. report and the results are as for [stage.Restore].
 func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Progress)) (transfer.Progress, error) {
 	o := e.outputs[spec]
+	recorded, err := o.dest.ReadManifest(ctx)
+	if err != nil {
+		return transfer.Progress{}, o.wrapError(err)
+	}
+
 	var reporting sync.Mutex // serializes the warnings
-	var files []syncstate.Placement
+	restored := manifest.Manifest{}
 	progress, err := stage.Restore(ctx, e.fsys, o.spec, o.location, stage.RestoreOptions{
 		Report: report, Omit: o.dest.Recovery().Survivors,
 		TakeOver: func(ctx context.Context, dir string) (bool, error) {
@@ -64,42 +78,120 @@ func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Pro
 			e.reportRecovery(o, dir, recovery)
 			return hasArea, err
 		},
-		Record: func(stored, version string, a posix.Attr) {
-			restored := plan.Copy{IsDir: a.Mode.IsDir(), Size: a.Size, Mtime: a.Mtime}
-			if !restored.IsDir {
-				restored.Version = version
-				files = append(files, syncstate.HashPlacement(stored, syncstate.HashState(&a)))
-			}
+		Manifest: recorded,
+		Missing: func(files []string) {
+			e.options.Warn(fmt.Sprintf("%s no longer has %s of earlier jobs, such as %s; "+
+				"if you have not removed any, check whether the storage is purged",
+				o.quotePath("."), english.Plural(len(files), "file", "files"), quoteSome(files)))
+		},
+		Record: func(entry manifest.Entry, a posix.Attr) {
+			entry.Origin = o.newOrigin(&a)
+			entry.Origin.IsRestored = true
 
-			// A prefix without a marker has neither a version nor attributes. The first round stores those that the job
-			// sees, or the next job would find others.
-			if version != "" {
-				restored.State = syncstate.HashState(&a)
+			// A prefix that the user has made has no marker. The first round writes one, which attach looks for.
+			if entry.Version == "" {
+				entry.Origin.State = 0
 			}
-			o.planner.Adopt(store.Unescape(stored), restored)
+			restored[entry.Path] = entry
 		},
 	})
 	if err != nil {
 		return progress, err
 	}
 
-	for entry := range o.listIntentLogEntries {
-		o.intentLog.Set(entry)
+	for _, entry := range restored {
+		o.adopt(entry)
 	}
-	if err := e.saveIntentLog(ctx, o); err != nil {
-		return progress, err
-	}
+	e.checkRestoredLinks(o, restored)
 
-	// Without this record, any lost file fails the job. That is no reason to refuse its start.
-	err = syncstate.SaveRestored(e.fsys.WithContext(ctx), o.formatKey(), files)
-	if err != nil && !syncstate.IsPermanent(err) {
-		return progress, o.wrapError(fmt.Errorf("record what was restored: %w", err))
+	// A job may be started in order to free space at a full destination.
+	err = o.dest.ReplaceManifest(ctx, slices.Collect(maps.Values(restored)))
+	if store.IsFull(err) {
+		e.options.Warn(o.quotePath(".") + " is too full for its manifest; after a takeover or a salvage run, " +
+			"it may keep files that the job has removed")
+	} else if err != nil {
+		return progress, o.wrapError(err)
 	}
-	return progress, nil
+	return progress, o.wrapError(e.markDrained(ctx, o))
 }
 
-// formatKey identifies the records that a drain keeps in the cluster.
-func (o *output) formatKey() string { return o.location.RealPath() + ":" + o.spec.Path }
+// quoteSome returns the first few of some paths.
+func quoteSome(paths []string) string {
+	const few = 3
+
+	var quoted []string
+	for _, name := range paths[:min(len(paths), few)] {
+		quoted = append(quoted, filetree.Quote(name))
+	}
+	return strings.Join(quoted, ", ")
+}
+
+// checkRestoredLinks warns of a symlink that an earlier job has made with the full path of its own mount point. A
+// program that finds its link to the latest checkpoint dangling would silently start from the beginning.
+func (e *Engine) checkRestoredLinks(o *output, restored manifest.Manifest) {
+	for _, link := range restored {
+		target := path.Clean(link.Target)
+		isMounted := func(mount string) bool { return filetree.Contains(mount, target) }
+		if !path.IsAbs(target) || slices.ContainsFunc(o.listMounts(), isMounted) {
+			continue
+		}
+
+		mount := e.guessMountPoint(o, restored, target)
+		if mount == "" {
+			continue
+		}
+		if _, err := os.Lstat(target); err != nil {
+			e.options.Warn(fmt.Sprintf("the symbolic link %s leads to %s, which this job cannot find; "+
+				"if an earlier job has made it, run with --mount %s, or make the link relative",
+				o.quotePath(link.Path), filetree.Quote(target), filetree.Quote(mount)))
+			return
+		}
+	}
+}
+
+// guessMountPoint returns the mount point with which an absolute path would lead to something that o has restored, or
+// into another drained directory. It returns "" if there is none.
+func (e *Engine) guessMountPoint(o *output, restored manifest.Manifest, target string) string {
+	for mount := path.Dir(target); mount != "/"; mount = path.Dir(mount) {
+		for _, other := range e.drains {
+			top := path.Join(mount, other.spec.Path)
+			if !filetree.Contains(top, target) {
+				continue
+			}
+			if _, exists := restored[store.Escape(path.Join(".", target[len(top):]))]; exists || other != o {
+				return mount
+			}
+		}
+	}
+	return ""
+}
+
+func (o *output) newOrigin(a *posix.Attr) manifest.Origin {
+	origin := manifest.Origin{Job: o.key, State: manifest.HashState(a)}
+	if a.Mode.IsRegular() {
+		origin.Ino = a.Ino
+	}
+	return origin
+}
+
+// adopt makes an entry of the manifest the job's own, which the drain replaces or removes when the job does.
+func (o *output) adopt(entry manifest.Entry) {
+	o.planner.Adopt(store.Unescape(entry.Path), plan.NewRecordedCopy(entry))
+	if entry.Origin.IsRestored {
+		o.restored[entry.Path] = entry.Origin.State
+	}
+}
+
+// nameMark returns an attribute that the root has if the job has drained this directory to this destination. The
+// manifest cannot tell that once another job has replaced it.
+func (o *output) nameMark() string {
+	return fmt.Sprintf("%sdrained.%016x", posix.XattrSyncStatePrefix,
+		xxhash.Sum64String(o.location.RealPath()+":"+o.spec.Path))
+}
+
+func (e *Engine) markDrained(ctx context.Context, o *output) error {
+	return e.fsys.WithContext(ctx).Setxattr("/", o.nameMark(), []byte("1"), 0)
+}
 
 // Prime takes a first snapshot, between the restores and the job's command. It learns the versions of the chunks of the
 // restored files while those still equal the destination's, so that the first change to a large one is a patch.
@@ -153,67 +245,63 @@ func (e *Engine) learnChunks(ctx context.Context, c *snapshot.Snapshot) {
 				paths = append(paths, o.planner.SetChunks(n, chunks[i])...)
 			}
 		}
-		e.settleIntents(ctx, o, slices.Values(paths))
+		o.recordChunks(ctx, paths)
 	}
+}
+
+// recordChunks adds the chunks of these files to the manifest, so that a successor can patch them too.
+func (o *output) recordChunks(ctx context.Context, paths []string) {
+	recorded, err := o.dest.ReadManifest(ctx, manifest.Drained)
+	if err != nil {
+		return
+	}
+
+	for _, name := range paths {
+		c := o.planner.Find(name)
+		if entry, exists := recorded[store.Escape(name)]; exists && entry.Origin.State == c.State {
+			entry.Origin.Chunks = c.Chunks
+			recorded[entry.Path] = entry
+		}
+	}
+	_ = o.dest.ReplaceManifest(ctx, slices.Collect(maps.Values(recorded))) // see learnChunks
 }
 
 // openDrain takes over the destination, and finds out what predecessors have put there.
 func (e *Engine) openDrain(ctx context.Context, o *output) error {
-	// The predecessor may be alive, so it is fenced first. It can then publish nothing that the intent log lacks.
+	o.restored = map[string]manifest.State{}
+	o.key = xxhash.Sum64(fmt.Appendln(nil, e.volume.Cluster.ID(), o.job, o.spec.Path))
+
+	// The predecessor may be alive, so it is fenced first. That also completes its last commit, with the manifest.
 	openErr := e.openDestination(ctx, o, e.options.Successor)
-	if openErr != nil && !errors.Is(openErr, publish.ErrSuperseded) {
-		return openErr
-	}
-	intentLog, history, err := syncstate.OpenIntentLog(e.fsys.WithContext(ctx), o.formatKey())
-	if err != nil {
-		return errors.Join(openErr, fmt.Errorf("read the record of what was drained: %w", err))
-	}
-	o.intentLog = intentLog
-	if !e.options.Successor {
+	if !e.options.Successor || openErr != nil && !errors.Is(openErr, publish.ErrSuperseded) {
 		return openErr
 	}
 
 	// A salvage run may name a destination that the job has never had. It is a newcomer there.
-	top, hasDrained := history.Recognize(syncstate.Entry{Path: ".", IsDir: true})
-	if !hasDrained {
-		return e.openDestination(ctx, o, false)
-	} else if openErr != nil {
-		return openErr
+	_, err := e.fsys.WithContext(ctx).Getxattr("/", o.nameMark())
+	if errors.Is(err, syscall.ENODATA) {
+		if err := e.openDestination(ctx, o, false); err != nil {
+			return err
+		}
+		return e.markDrained(ctx, o)
+	} else if err != nil || openErr != nil {
+		return errors.Join(openErr, err)
 	}
-	o.planner.Adopt(".", plan.Copy{IsDir: true, State: top.State})
-	return surveyDestination(ctx, o, history)
-}
 
-// surveyDestination rebuilds a manifest from a listing of the destination. What the intent log does not know is the
-// owner's, and what the listing lacks will be copied again, as at the end of any job.
-func surveyDestination(ctx context.Context, o *output, history syncstate.History) error {
-	var mu sync.Mutex // guards the planner
-	return walkDestination(ctx, o, func(dst store.Store, entry store.Entry) (enter bool, err error) {
-		found := syncstate.Entry{Path: store.Unescape(entry.Path), IsDir: entry.Mode.IsDir()}
-		if !found.IsDir {
-			// An intent is recognized by its mtime, which a listing of S3 lacks.
-			if history.IsUnsettled(found.Path) {
-				entry, err = dst.Stat(ctx, entry.Path)
-				if err != nil {
-					return false, err
-				}
-			}
-			found.Version = entry.StableVersion()
-			found.Size = entry.Size
-			found.Mtime = entry.Mtime
+	// The drain removes each adopted file that the job does not have. So it must not adopt those of an earlier job,
+	// which this one may never have seen. What has vanished meanwhile is copied again, as at the end of any job.
+	recorded, err := o.dest.ReadManifest(ctx, manifest.Drained)
+	if err != nil {
+		return err
+	}
+	for _, entry := range recorded {
+		if entry.Origin.Job == o.key {
+			o.adopt(entry)
 		}
-
-		ours, ok := history.Recognize(found)
-		if !ok {
-			return false, nil
-		}
-
-		mu.Lock()
-		defer mu.Unlock()
-		o.planner.Adopt(ours.Path, plan.Copy{
-			IsDir: ours.IsDir, Version: ours.Version, State: ours.State, Chunks: ours.Chunks,
-			Size: ours.Size, Mtime: ours.Mtime,
-		})
-		return ours.IsDir, nil
-	})
+	}
+	if recorded["."].Origin.Job != o.key {
+		e.options.Warn(o.quotePath(".") + " has no manifest of this job, so all results are copied again, " +
+			"and it may keep files that the job has removed")
+	}
+	return nil
 }

@@ -162,7 +162,7 @@ func (e *Engine) takeSnapshot(ctx context.Context, w *snapshot.Watch, force bool
 func (r *Round) planDrains(ctx context.Context) error {
 	e := r.engine
 
-	// Priming may have failed, and an intent log need not have the chunks of all files.
+	// Priming may have failed, and the manifest need not have the chunks of all files.
 	if r.snapshot.Full {
 		e.learnChunks(ctx, r.snapshot)
 	}
