@@ -23,9 +23,9 @@ const (
 	// xattrOverheadBytes estimates the memory of a record, which is most of what a tiny attribute costs.
 	xattrOverheadBytes = 64
 
-	// syncStateBytesPerInode is room for eight of staging's 32-byte records of each file. Each transfer of a changed
-	// file adds one.
-	syncStateBytesPerInode = 8 * 32
+	// syncStateBytesPerInode is room for several of staging's compressed entries for each file. Each transfer of a
+	// changed file adds one.
+	syncStateBytesPerInode = 256
 )
 
 func (x xattr) cost() int64 { return int64(len(x.name) + len(x.value) + xattrOverheadBytes) }

@@ -66,19 +66,22 @@ func TestStageOutMergesWithSource(t *testing.T) {
 		sh(t, ours, `touch -r sly ../../../time; rm -r todir tofile; mkdir todir; echo all >same
 			for f in both new lost todir/f tofile result; do echo job >$f; done
 			echo job 1<>sly; touch -r ../../../time sly`)
-		for _, result := range []string{"job", "again"} {
+		
+		// The first run settles the conflicts, and fails for the two changes of kind.
+		for run, result := range []string{"job", "again"} {
 			sh(t, ours, "echo "+result+" >result")
 			p, errs, code := runStage(t, c, "out", dir+sub+":/"+name+sub)
-			want := "both=you both~conflict=job edited=you lost~conflict=job mode=old new=you new~conflict=job " +
+			want := "both=job both~conflict=you edited=you lost=job mode=old new=job new~conflict=you " +
 				"result=" + result + " same=all sly=job todir=old todir~conflict/f=job tofile~conflict=job"
-			if got := listContents(t, theirs); got != want || code != 0 || p.Conflicts != 5 ||
-				!strings.Contains(errs, theirs+"/both'") {
+			if got := listContents(t, theirs); got != want || code != 1-run || int(p.Conflicts) != 2*code ||
+				strings.Contains(errs, theirs+"/both'") != (run == 0) {
 				t.Errorf("%s: exit %d\n got %s\nwant %s\n%s", name, code, got, want, errs)
 			}
 			sh(t, theirs, `test ! -e gone -a ! -e empty -a -L link -a "$(stat --printf %a mode tofile)" = 600700`)
+			sh(t, ours, "rm -rf todir tofile")
 		}
 		if names, err := c.Client().Listxattr("/" + name + "/p"); len(names) > 0 || err != nil {
-			t.Errorf("the merge base is visible: %q, %v", names, err)
+			t.Errorf("the seed is visible: %q, %v", names, err)
 		}
 	}
 }
@@ -108,13 +111,13 @@ func (f s3Fixture) testKillAndMerge(t *testing.T) {
 	if markers, _ := f.count(t, "merge/done"); shards != 0 || markers != 0 {
 		t.Errorf("%d shards and %d markers before the commit", shards, markers)
 	}
-	for range 2 {
-		if p := mustStage(t, f.c, "out", stageBucket+"merge:/merge"); p.Conflicts != 1 {
+	for _, conflicts := range []int64{1, 0} {
+		if p := mustStage(t, f.c, "out", stageBucket+"merge:/merge"); p.Conflicts != conflicts {
 			t.Errorf("%+v", p)
 		}
 	}
 	mustStage(t, f.c, "in", stageBucket+"merge:/merged")
-	const want = "both=you both~conflict=job done=job edited=you ours=job shard=job"
+	const want = "both=job both~conflict=you done=job edited=you ours=job shard=job"
 	if got := listContents(t, download(t, f.c, "/merged")); got != want {
 		t.Errorf("the bucket holds %s, want %s", got, want)
 	}

@@ -409,7 +409,7 @@ func (j *Job) provideData(ctx context.Context, o *outputs) error {
 	for _, spec := range j.StageIn {
 		// The record of what was staged in is kept at the root, the one directory that the job cannot remove or
 		// replace.
-		spec.MergeBaseDir = "/"
+		spec.SeedDir = "/"
 		run := func(report func(transfer.Progress)) (transfer.Progress, error) {
 			return stage.Run(ctx, g.client, spec, g.listWorkers(), report)
 		}

@@ -21,7 +21,6 @@ import (
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
-	"github.com/benchfs/benchfs/internal/job/syncstate"
 	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
@@ -235,8 +234,8 @@ func checkRestore(t *testing.T, fsys *client.FS, external string, tree []modelFi
 		}
 	}
 
-	records := map[string]syncstate.State{}
-	o.Record = func(e manifest.Entry, a posix.Attr) { records[e.Path] = syncstate.HashState(&a) }
+	records := map[string]manifest.State{}
+	o.Record = func(e manifest.Entry, a posix.Attr) { records[e.Path] = manifest.HashState(&a) }
 	p, err := Restore(t.Context(), fsys, spec, location, o)
 	if err != nil || p.Files != p.TotalFiles || p.Bytes != p.TotalBytes || len(p.Warnings()) > 0 {
 		t.Fatalf("%+v, %v", p, err)
@@ -248,7 +247,7 @@ func checkRestore(t *testing.T, fsys *client.FS, external string, tree []modelFi
 	}
 	attrs := checkTree(t, cluster, func(name string) string { return path.Join(spec.Path, name) }, tree)
 	for name, a := range attrs {
-		if records[store.Escape(name)] != syncstate.HashState(&a) {
+		if records[store.Escape(name)] != manifest.HashState(&a) {
 			t.Errorf("%q is not recorded with its final attributes", name)
 		}
 	}

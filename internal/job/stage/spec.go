@@ -29,9 +29,9 @@ type Spec struct {
 	Writable bool
 	// Job may be nil.
 	Job *JobPaths
-	// MergeBaseDir is the directory in BenchFS, by default Path, in whose attributes a stage-in records what it has
+	// SeedDir is the directory in BenchFS, by default Path, in whose attributes a stage-in records what it has
 	// copied. A stage-out finds the record if its own Path is within that directory or contains it.
-	MergeBaseDir string
+	SeedDir string
 }
 
 // JobPaths are the absolute local paths that belong to the job around a transfer.

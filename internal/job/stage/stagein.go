@@ -13,7 +13,6 @@ import (
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/links"
 	"github.com/benchfs/benchfs/internal/job/store"
-	"github.com/benchfs/benchfs/internal/job/syncstate"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -51,14 +50,13 @@ func run(
 // stageIn is the [transfer.Policy] of [Run].
 type stageIn struct {
 	route  transfer.Route
-	fsys   filetree.FS // the cluster, bound to the context of the transfer
 	walker *transfer.Walker
 	tally  transfer.Tally
 
 	pending  sync.Map // sourceState by path, for the files that have neither failed nor been recorded
 	failures failureList
 
-	base     *syncstate.MergeBase
+	seed     *Seed
 	realTop  string         // of the source; see [store.Location.RealPath]
 	resolver links.Resolver // for the directories of a local source
 }
@@ -77,15 +75,16 @@ func (s *stageIn) copyTree(ctx context.Context, cluster filetree.FS, spec Spec, 
 	s.realTop = s.route.Source.RealPath()
 	s.resolver.FS = filetree.Local{}
 
-	s.base, err = syncstate.Load(cluster.WithContext(ctx), cmp.Or(spec.MergeBaseDir, string(s.route.Dir)), nil)
-	if err != nil {
+	s.seed = NewSeed(cluster.WithContext(ctx))
+	if err := s.seed.Load(path.Clean(cmp.Or(spec.SeedDir, string(s.route.Dir)))); err != nil {
 		return err
 	}
+
+	// The results of an earlier job in these would otherwise look like files that their owner has added since.
 	for _, name := range s.route.Excluded {
-		s.base.AddExclusion(string(name))
+		s.seed.addDir(excludedPrefix, string(name), path.Clean(string(s.route.Dir)))
 	}
 
-	s.fsys = cluster.WithContext(ctx)
 	s.walker, err = transfer.OpenImport(ctx, cluster, s.route, workers, &s.tally)
 	if err != nil {
 		return err
@@ -99,19 +98,19 @@ func (s *stageIn) copyTree(ctx context.Context, cluster filetree.FS, spec Spec, 
 	if aborted != nil {
 		return errors.Join(aborted, failed)
 	}
-	return errors.Join(s.saveMergeBase(), failed)
+	return errors.Join(s.saveSeed(), failed)
 }
 
-func (s *stageIn) saveMergeBase() error {
-	err := s.base.Save(s.fsys)
+func (s *stageIn) saveSeed() error {
+	err := s.seed.Save()
 	if err == nil {
 		return nil
 	}
 
-	// Without the merge base, a stage-out would revert edits at the source. That is worth another attempt, but if none
+	// Without the seed, a stage-out would revert edits at the source. That is worth another attempt, but if none
 	// can succeed, the user gets the data and a warning.
-	s.tally.Update(func(p *transfer.Progress) { p.MergeBaseError = store.DescribeError(err) })
-	if syncstate.IsPermanent(err) {
+	s.tally.Update(func(p *transfer.Progress) { p.SeedError = store.DescribeError(err) })
+	if isUnstorable(err) {
 		return nil
 	}
 	return fmt.Errorf("record what was copied: %w", err)
@@ -165,20 +164,20 @@ func (s *stageIn) FinishDir(ctx context.Context, dir transfer.Dir) error {
 	// of a single file.
 	if s.route.Only == "" {
 		for _, external := range externals {
-			s.base.AddDir(external, internal)
+			s.seed.addDir(copiedPrefix, external, internal)
 		}
 
 		// If a symlink on the way to the top is redirected during the job, the files behind it must count as new too.
 		spelled := path.Clean(s.route.Source.String())
 		if dir.Path == "." && spelled != s.realTop && !s.route.Source.IsS3() {
-			s.base.AddDir(spelled, internal)
+			s.seed.addDir(copiedPrefix, spelled, internal)
 		}
 	}
 
 	return s.finishDir(ctx, dir.Entry, func(name, version string, a posix.Attr) {
 		name = path.Base(name)
 		for _, external := range externals {
-			s.base.AddFile(path.Join(external, name), path.Join(internal, name), version, syncstate.HashState(&a))
+			s.seed.Add(path.Join(external, name), path.Join(internal, name), version, &a)
 		}
 	})
 }

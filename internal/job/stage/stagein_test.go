@@ -16,7 +16,6 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
-	"github.com/benchfs/benchfs/internal/job/syncstate"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/test/support/treetest"
 )
@@ -68,12 +67,11 @@ func TestStageInRecordsOnlyWhatItHasCopied(t *testing.T) {
 		t.Fatalf("%+v, %v", p, err)
 	}
 
-	base, err := syncstate.Load(filetree.Local{}, wd+"/dst", nil)
-	treetest.Must(t, err)
+	seeded := loadSeed(t, filetree.Local{}, wd+"/dst").Select(wd, wd)
 	for name, want := range map[string]bool{
 		"src/good": true, "src/link/linked": true, "far/linked": true, "src/blocked": false, "src/extra": false,
 	} {
-		if _, got := base.Find(wd+"/"+name, ""); got != want {
+		if _, got := seeded[name]; got != want {
 			t.Errorf("%s is recorded: %v, want %v", name, got, want)
 		}
 	}

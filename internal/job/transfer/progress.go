@@ -26,8 +26,8 @@ type Progress struct {
 	LostWorkers  int64  `json:"lost_workers,omitempty"`
 	WorkerError  string `json:"worker_error,omitempty"` // why the first worker was lost
 
-	Conflicts      int64  `json:"conflicts,omitempty"`        // files that both sides have changed
-	MergeBaseError string `json:"merge_base_error,omitempty"` // why the transfer could not record what it has copied
+	Conflicts int64  `json:"conflicts,omitempty"`  // files that both sides have changed
+	SeedError string `json:"seed_error,omitempty"` // why the transfer could not record what it has copied
 
 	FollowedLinks int64  `json:"followed_links,omitempty"` // symlinks that leave the source, copied as their targets
 	BrokenLinks   int64  `json:"broken_links,omitempty"`   // those whose targets are missing or contain the source
@@ -63,9 +63,9 @@ func (p Progress) Warnings() (lines []string) {
 	if p.Unverified > 0 {
 		warn("objects not verified against their ETag, which is not a usable checksum: %d", p.Unverified)
 	}
-	if p.MergeBaseError != "" {
+	if p.SeedError != "" {
 		warn("cannot record what was copied (%s), so a later stage-out to the same place may undo changes made there",
-			p.MergeBaseError)
+			p.SeedError)
 	}
 	if p.LostWorkers > 0 {
 		warn("nodes dropped from the transfer: %d (%s)", p.LostWorkers, p.WorkerError)

@@ -85,7 +85,7 @@ func check(o observation) violations {
 func (o observation) listMissing(a attempt) []*result {
 	return slices.DeleteFunc(slices.Clone(o.results), func(r *result) bool {
 		_, found := a.tree.find(r)
-		return found || !r.isPromised() || r.Path == bothEdited && a.tree.hasConflictCopy(r)
+		return found || !r.isPromised()
 	})
 }
 
@@ -136,7 +136,7 @@ func (a attempt) names(r *result) bool {
 func (a attempt) hasSurvivor(r *result) bool {
 	for dir, survivors := range a.tree.listSurvivors() {
 		_, found := survivors.find(r)
-		if (found || survivors.hasConflictCopy(r)) && (a.status < 0 || strings.Contains(a.output, dir)) {
+		if found && (a.status < 0 || strings.Contains(a.output, dir)) {
 			return true
 		}
 	}
@@ -366,7 +366,7 @@ func (c checker) checkSource(t tree) {
 		case name == editedDir && c.edited:
 			intact = now.mode == editedMode
 		case edited && c.edited:
-			intact = now.data == editedData(name)
+			intact = now.data == editedData(name) || name == bothEdited && t.hasConflictCopy(name, editedData(name))
 		case !old.mode.IsDir() && c.byPath[name] == nil:
 			intact = now == old
 		}

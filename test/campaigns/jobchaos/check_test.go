@@ -49,9 +49,9 @@ func newFlawless(extra ...record) observation {
 	for _, r := range o.results {
 		t[r.Path] = entry{data: r.data, gid: resultGID, hasACL: true}
 	}
-	t[movedShard], t[conflict] = t[shard], t[bothEdited]
+	t[movedShard] = t[shard]
 	t[renamed], t[link] = entry{mode: fs.ModeDir}, entry{mode: fs.ModeSymlink, data: "new"}
-	t[sourceEdited], t[bothEdited] = entry{data: editedData(sourceEdited)}, entry{data: editedData(bothEdited)}
+	t[sourceEdited], t[conflict] = entry{data: editedData(sourceEdited)}, entry{data: editedData(bothEdited)}
 	t[editedDir] = entry{mode: editedMode}
 	delete(t, shard)
 	delete(t, sourceDeleted)
@@ -75,11 +75,18 @@ func alter(name string, f func(*entry)) change {
 
 // withhold turns all results into survivors.
 func withhold(o *observation) {
-	for _, name := range []string{movedShard, renamed, "out/a", marker, "out/b", link, part, conflict} {
+	for _, name := range []string{movedShard, renamed, "out/a", marker, "out/b", link, part, bothEdited} {
 		o.job.tree[survivors+name] = o.job.tree[name]
 		delete(o.job.tree, name)
 	}
 	revert(link)(o)
+	withholdEdit(o)
+}
+
+// withholdEdit leaves the owner's version in place of the job's.
+func withholdEdit(o *observation) {
+	o.job.tree[bothEdited] = entry{data: editedData(bothEdited)}
+	delete(o.job.tree, conflict)
 }
 
 // losePart withholds the results because one is missing.
@@ -206,9 +213,9 @@ func TestCheckDeadMount(t *testing.T) {
 
 func TestCheckAtomicity(t *testing.T) {
 	expect(t, "nothing", "", preempted, losePart)
-	expect(t, "prefix", mixedStates, preempted, lose(part), lose(conflict))
+	expect(t, "prefix", mixedStates, preempted, lose(part), withholdEdit)
 	expect(t, "old link", mixedStates, preempted, revert(link))
-	expect(t, "written after the snapshot", "", preempted, outlast, lose(part), lose(conflict))
+	expect(t, "written after the snapshot", "", preempted, outlast, lose(part), withholdEdit)
 	expect(t, "overtaken", mixedStates, preempted, outlast, revert(link))
 	for _, name := range []string{movedShard, "out/a", "out/b"} {
 		o := newFlawless()
@@ -220,13 +227,13 @@ func TestCheckAtomicity(t *testing.T) {
 }
 
 func TestCheckSource(t *testing.T) {
-	for _, name := range []string{sourceEdited, sourceDeleted, bothEdited, editedDir} {
+	for _, name := range []string{sourceEdited, sourceDeleted, conflict, editedDir} {
 		expect(t, name, sourceChanged, revert(name))
 	}
 	expect(t, "rewritten", sourceChanged, alter("input", func(e *entry) { e.ctime++ }))
 	expect(t, "mode", sourceChanged, alter(resultDir, func(e *entry) { e.mode &^= fs.ModeSetgid }))
 	expect(t, "silent conflict", sourceChanged, exit(0, ""))
-	expect(t, "job's version dropped", silentLoss, fullDisk, outlast, lose(conflict))
+	expect(t, "job's version dropped", silentLoss, fullDisk, outlast, withholdEdit)
 	expect(t, "group", notInherited, alter(part, func(e *entry) { e.gid = 1 }))
 	expect(t, "ACL", notInherited, alter(part, func(e *entry) { e.hasACL = false }))
 }

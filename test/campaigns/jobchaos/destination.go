@@ -108,10 +108,10 @@ func (t tree) find(r *result) (entry, bool) {
 	return entry{}, false
 }
 
-// hasConflictCopy reports whether r's data is beside its path, under the name for a conflict.
-func (t tree) hasConflictCopy(r *result) bool {
+// hasConflictCopy reports whether data is beside a path, under the name for a conflict.
+func (t tree) hasConflictCopy(beside, data string) bool {
 	for name, e := range t {
-		if strings.HasPrefix(name, r.Path+".benchfs-conflict-") && e.holds(r) {
+		if strings.HasPrefix(name, beside+".benchfs-conflict-") && e.data == data {
 			return true
 		}
 	}

@@ -3,25 +3,24 @@ package plan
 import (
 	"syscall"
 
-	jobmanifest "github.com/benchfs/benchfs/internal/job/manifest"
-	"github.com/benchfs/benchfs/internal/job/syncstate"
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // Steps is a [Change] in terms of manifest entries. Each list is sorted by path.
 type Steps struct {
-	Files    [][]jobmanifest.Entry // for each inode that needs publishing, all its hard links
-	Dirs     []jobmanifest.Entry   // the new and changed ones
-	Removals []jobmanifest.Entry   // each file and directory that goes, or gives way to one of the other kind
+	Files    [][]manifest.Entry // for each inode that needs publishing, all its hard links
+	Dirs     []manifest.Entry   // the new and changed ones
+	Removals []manifest.Entry   // each file and directory that goes, or gives way to one of the other kind
 }
 
 // Between returns the steps that turn the entries have into want, as an undo needs them. Two entries are equal if their
 // attributes and versions are. Parents need not be listed, and a path that is in neither list is left alone.
-func Between(have, want []jobmanifest.Entry) (steps Steps) {
+func Between(have, want []manifest.Entry) (steps Steps) {
 	// The comparison goes by the states of inodes, so equal entries get the same inode number.
 	inos := map[[5]any]posix.Ino{}
-	describe := func(e jobmanifest.Entry) *posix.Attr {
+	describe := func(e manifest.Entry) *posix.Attr {
 		key := [5]any{e.Mode, e.Mtime, e.Size, e.Target, e.Version}
 		if inos[key] == 0 {
 			inos[key] = posix.Ino(len(inos) + 1)
@@ -30,14 +29,14 @@ func Between(have, want []jobmanifest.Entry) (steps Steps) {
 	}
 
 	m := NewPlanner(nil, 0)
-	had := map[string]jobmanifest.Entry{}
+	had := map[string]manifest.Entry{}
 	for _, e := range have {
 		had[e.Path] = e
-		m.Adopt(e.Path, Copy{IsDir: e.Mode.IsDir(), State: syncstate.HashState(describe(e))})
+		m.Adopt(e.Path, Copy{IsDir: e.Mode.IsDir(), State: manifest.HashState(describe(e))})
 	}
 
 	m.top = newDirNode()
-	wanted := map[string]jobmanifest.Entry{}
+	wanted := map[string]manifest.Entry{}
 	groups := map[string]*Node{}
 	for _, e := range want {
 		wanted[e.Path] = e
@@ -63,7 +62,7 @@ func Between(have, want []jobmanifest.Entry) (steps Steps) {
 		}
 	}
 	for _, f := range change.Files {
-		var links []jobmanifest.Entry
+		var links []manifest.Entry
 		for _, name := range f.Names {
 			links = append(links, wanted[name.Path])
 		}

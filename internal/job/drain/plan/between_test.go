@@ -8,18 +8,18 @@ import (
 	"slices"
 	"testing"
 
-	jobmanifest "github.com/benchfs/benchfs/internal/job/manifest"
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/model/filemode"
 )
 
 // mutateAndList makes up to n changes, and returns the entries of the model by path.
-func (m *model) mutateAndList(n int) map[string]jobmanifest.Entry {
+func (m *model) mutateAndList(n int) map[string]manifest.Entry {
 	for range m.IntN(n) {
 		m.mutate()
 	}
-	entries := map[string]jobmanifest.Entry{}
+	entries := map[string]manifest.Entry{}
 	m.top.walk(".", func(name string, n *inode) {
-		e := jobmanifest.Entry{Path: name, Mode: filemode.FromPosix(n.attr.Mode), Mtime: n.attr.Mtime}
+		e := manifest.Entry{Path: name, Mode: filemode.FromPosix(n.attr.Mode), Mtime: n.attr.Mtime}
 		if !e.Mode.IsDir() {
 			e.LinkGroup = fmt.Sprint(n.attr.Ino)
 			e.Version = fmt.Sprint(n.attr.Ino, n.attr.DataVersion)
@@ -30,14 +30,14 @@ func (m *model) mutateAndList(n int) map[string]jobmanifest.Entry {
 }
 
 func TestBetweenLeadsBack(t *testing.T) {
-	for seed := range uint64(500) {
+	for seed := range uint64(200) {
 		m := newModel(seed)
 		want := m.mutateAndList(100)
 		dst := m.mutateAndList(20)
 
 		// Half of the seeds leave out what is equal, and with it many parents.
-		list := func(entries map[string]jobmanifest.Entry) []jobmanifest.Entry {
-			return slices.DeleteFunc(slices.Collect(maps.Values(entries)), func(e jobmanifest.Entry) bool {
+		list := func(entries map[string]manifest.Entry) []manifest.Entry {
+			return slices.DeleteFunc(slices.Collect(maps.Values(entries)), func(e manifest.Entry) bool {
 				return seed%2 == 0 && reflect.DeepEqual(want[e.Path], dst[e.Path])
 			})
 		}

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/benchfs/benchfs/internal/job/syncstate"
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -40,8 +40,8 @@ type File struct {
 	// a regular file must be copied in full.
 	Base    *Name
 	Patches []Range
-	Chunks  *syncstate.Chunks // of Node, or nil if they were not listed
-	Sums    blocksum.Sums     // of Node; the caller sets them before the commit
+	Chunks  *manifest.Chunks // of Node, or nil if they were not listed
+	Sums    blocksum.Sums    // of Node; the caller sets them before the commit
 
 	earlier *Name // a copy of older data, of which FindPatches may make a base
 }
@@ -127,7 +127,7 @@ func (p *comparison) compare(path string, want *Node, have *entry, k *mark) (dif
 		return differs
 	}
 
-	differs = have == nil || have.State != syncstate.HashState(&want.Attr)
+	differs = have == nil || have.State != manifest.HashState(&want.Attr)
 	if !want.Attr.Mode.IsDir() {
 		if differs {
 			p.addFile(path, want)

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/benchfs/benchfs/internal/job/syncstate"
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/model/snapmeta"
 )
@@ -32,9 +32,9 @@ func (f *File) UseFetched(a *posix.Attr, chunks []snapmeta.ChunkVersion) {
 		}
 
 		// A successor knows only the state of a copy whose original has changed.
-		if c.ino == a.Ino && c.hasDataOf(a) || c.State == syncstate.HashState(a) {
+		if c.ino == a.Ino && c.hasDataOf(a) || c.State == manifest.HashState(a) {
 			f.earlier = &Name{name.Path, new(*c)}
-			f.earlier.Old.Chunks = &syncstate.Chunks{Ino: a.Ino, Versions: chunks}
+			f.earlier.Old.Chunks = &manifest.Chunks{Ino: a.Ino, Versions: chunks}
 			return
 		}
 	}
@@ -44,7 +44,7 @@ func (f *File) UseFetched(a *posix.Attr, chunks []snapmeta.ChunkVersion) {
 // that is worth patching, it sets Base and Patches. Those start and end at multiples of align, or at the end of the
 // file. If align is 1, the destination is assumed to fill a file with zeros when it grows.
 func (f *File) FindPatches(chunks []snapmeta.ChunkVersion, align int64) {
-	f.Chunks = &syncstate.Chunks{Ino: f.Node.Attr.Ino, Versions: chunks}
+	f.Chunks = &manifest.Chunks{Ino: f.Node.Attr.Ino, Versions: chunks}
 
 	// S3 cannot copy a range of an object that is smaller than a part, as a truncation would require.
 	if f.earlier == nil || f.earlier.Old.Chunks == nil || f.earlier.Old.Size < align {

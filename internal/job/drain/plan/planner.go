@@ -5,7 +5,7 @@ import (
 	"iter"
 	"slices"
 
-	"github.com/benchfs/benchfs/internal/job/syncstate"
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/model/snapmeta"
 )
@@ -15,7 +15,7 @@ type Planner struct {
 	tree     *Tree
 	root     int
 	top      *Node // as of the last Note
-	manifest manifest
+	manifest copyTree
 	marks    *mark
 	adopted  bool            // some entries of the manifest have yet to be matched with their inodes
 	omitted  map[string]bool // see Omit
@@ -48,7 +48,7 @@ func (k *mark) add(path string, whole bool) {
 // NewPlanner returns the planner of a tree's root with this index, for a destination that has nothing yet.
 func NewPlanner(tree *Tree, root int) *Planner {
 	return &Planner{
-		tree: tree, root: root, manifest: newManifest(), marks: &mark{whole: true}, omitted: map[string]bool{},
+		tree: tree, root: root, manifest: newCopyTree(), marks: &mark{whole: true}, omitted: map[string]bool{},
 	}
 }
 
@@ -92,9 +92,9 @@ func (m *Planner) Note(d Diff) {
 
 // matchAdopted finds the originals of the adopted files. It goes by their states, so it also finds renamed ones.
 func (m *Planner) matchAdopted() {
-	originals := make(map[syncstate.State]*Node, len(m.tree.nodes))
+	originals := make(map[manifest.State]*Node, len(m.tree.nodes))
 	for _, n := range m.tree.nodes {
-		originals[syncstate.HashState(&n.Attr)] = n
+		originals[manifest.HashState(&n.Attr)] = n
 	}
 
 	m.manifest.top.walk(".", func(_ string, e *entry) bool {
@@ -135,7 +135,7 @@ func (m *Planner) ListUnversioned() (files []*Node) {
 func (m *Planner) SetChunks(n *Node, chunks []snapmeta.ChunkVersion) (paths []string) {
 	for _, e := range m.manifest.byIno[n.Attr.Ino] {
 		if e.hasDataOf(&n.Attr) {
-			e.Chunks = &syncstate.Chunks{Ino: n.Attr.Ino, Versions: chunks}
+			e.Chunks = &manifest.Chunks{Ino: n.Attr.Ino, Versions: chunks}
 			paths = append(paths, e.formatPath())
 		}
 	}

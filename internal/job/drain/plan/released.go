@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/benchfs/benchfs/internal/job/syncstate"
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -52,7 +52,7 @@ func (m *Planner) Omit(c *Change, lost map[*File]bool) (removals []Name) {
 			m.omitted[name.Path] = true
 
 			// What the owner has made of the file stays. Another file that it has replaced must not pass for it.
-			if name.Old != nil && name.Old.ino != a.Ino && name.Old.State != syncstate.HashState(a) {
+			if name.Old != nil && name.Old.ino != a.Ino && name.Old.State != manifest.HashState(a) {
 				removals = append(removals, name)
 			}
 		}

@@ -11,8 +11,8 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
-	"github.com/benchfs/benchfs/internal/job/syncstate"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -38,7 +38,7 @@ type StageOut struct {
 	// StagedLinks has those paths of Links that are followed now, but were staged in as links. The destination has the
 	// link too, so only what the job has changed behind it is of interest. WasStaged recognizes the other files.
 	StagedLinks map[string]bool
-	WasStaged   func(syncstate.State) bool
+	WasStaged   func(manifest.State) bool
 
 	// Claim reserves a path among all outputs of the job, and returns the inode that has got it first. Directories ask
 	// with 0, so that stage-outs can share them. The top of a drain is reserved for its inode beforehand.
@@ -69,6 +69,21 @@ type Placement struct {
 
 // IsConflict reports whether the file would displace a version that has to be kept.
 func (p *Placement) IsConflict() bool { return p.Found != nil && !p.ReplacesAny && p.Replaces == "" }
+
+// MayBeEqual reports whether the file's contents should be compared with Found. That can settle a conflict, since both
+// sides may have changed in the same way. Otherwise it is worth the reading only if it is likely to save the copy.
+func (p *Placement) MayBeEqual() bool {
+	a := &p.Node.Attr
+	if p.Found == nil {
+		return false
+	} else if a.Mode.IsSymlink() {
+		return p.IsConflict() && p.Found.Target == p.Node.Target
+	}
+
+	// Some file systems keep only whole seconds.
+	isLikely := p.Found.Mtime.Time().Unix() == a.Mtime.Time().Unix()
+	return p.Found.Mode.IsRegular() && p.Found.Size == a.Size && (isLikely || p.IsConflict())
+}
 
 // Compare finds what the job has added or changed. It returns the number of special files, which it leaves out.
 func (s *StageOut) Compare() (special int) {
@@ -108,7 +123,7 @@ func (s *StageOut) Compare() (special int) {
 		case dir == nil:
 		case !a.Mode.IsRegular() && !a.Mode.IsSymlink():
 			special++
-		case (dir.isBehindLink || s.StagedLinks[name]) && s.WasStaged(syncstate.HashState(a)):
+		case (dir.isBehindLink || s.StagedLinks[name]) && s.WasStaged(manifest.HashState(a)):
 		default:
 			s.add(s.claim(dir, name, f.Node))
 		}
@@ -154,14 +169,16 @@ func (s *StageOut) add(p *Placement) {
 	}
 }
 
-// Needs reports whether [StageOut.Place] has to know what the destination has at a path, and below it. It may be called
-// concurrently.
-func (s *StageOut) Needs(name string) (itself, below bool) {
-	p := s.changed[name]
-	if p == nil {
-		p = s.changed[besideSuffix.ReplaceAllString(name, "")]
+// Needs returns the inode that may go to a path, or nil if [StageOut.Place] need not know what the destination has
+// there. It may be called concurrently.
+func (s *StageOut) Needs(name string) *Node {
+	if s.changed[name] == nil {
+		name = besideSuffix.ReplaceAllString(name, "")
 	}
-	return p != nil, p != nil && p.Node.Attr.Mode.IsDir()
+	if p := s.changed[name]; p != nil {
+		return p.Node
+	}
+	return nil
 }
 
 // Place completes the plan, given what the destination has by path. It returns parents before their children.
@@ -177,7 +194,9 @@ func (s *StageOut) Place(found map[string]*store.Entry) (placements []*Placement
 
 		// A stage-out removes nothing, and has only a part of what is behind a link. So it must not take the name of
 		// an obstacle. The cluster is about to go, so the results are saved beside it.
-		p.Obstacle = cmp.Or(p.Obstacle, p.findObstacle())
+		if p.Obstacle == nil {
+			p.Obstacle = p.findObstacle()
+		}
 		if p.Obstacle != nil {
 			p.IsTracked = false
 			s.aim(p, nameBeside(p.At, p.Node), found)
@@ -230,7 +249,7 @@ func nameBeside(at string, n *Node) string {
 	a := &n.Attr
 	id := fmt.Append(nil, name, a.Ino, int64(a.Btime))
 	if !a.Mode.IsDir() {
-		id = fmt.Append(id, syncstate.HashState(a))
+		id = fmt.Append(id, manifest.HashState(a))
 	}
 
 	const maxStem = 200 // leaves space for the suffix within NAME_MAX

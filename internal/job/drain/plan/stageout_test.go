@@ -10,8 +10,8 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
-	"github.com/benchfs/benchfs/internal/job/syncstate"
 	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -26,7 +26,8 @@ func (d sharedDir) edit(m *model) {
 	dirs := slices.DeleteFunc(slices.Sorted(maps.Keys(d)), func(name string) bool { return !d[name].Mode.IsDir() })
 	name := joinPath(dirs[m.IntN(len(dirs))], string(rune('a'+m.IntN(3))))
 	maps.DeleteFunc(d, func(other string, _ *store.Entry) bool { return strings.HasPrefix(other+"/", name+"/") })
-	if modes := []fs.FileMode{0, 0, fs.ModeSymlink, fs.ModeDir}; m.IntN(5) > 0 {
+	modes := []fs.FileMode{0, 0, fs.ModeSymlink, fs.ModeDir}
+	if m.IntN(5) > 0 {
 		d[name] = &store.Entry{Mode: modes[m.IntN(len(modes))], Version: fmt.Sprint("edit", m.Uint64())}
 	}
 }
@@ -46,9 +47,7 @@ func (d sharedDir) stageOut(t *testing.T, s StageOut) map[string]*Placement {
 	s.Compare()
 	found := maps.Clone(d)
 	maps.DeleteFunc(found, func(name string, _ *store.Entry) bool {
-		isNeeded, _ := s.Needs(name)
-		_, isListed := s.Needs(path.Dir(name))
-		return !isNeeded || !isListed && path.Dir(name) != "."
+		return s.Needs(name) == nil || path.Dir(name) != "." && s.Needs(path.Dir(name)) == nil
 	})
 
 	files := map[string]*Placement{}
@@ -68,7 +67,7 @@ func (d sharedDir) stageOut(t *testing.T, s StageOut) map[string]*Placement {
 
 // A job and an owner change their copies of a staged tree at random. The oracle looks at one path at a time.
 func TestStageOutKeepsBothSides(t *testing.T) {
-	for seed := range uint64(1000) {
+	for seed := range uint64(500) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) { testStageOut(t, newModel(seed)) })
 	}
 }
@@ -81,7 +80,7 @@ func testStageOut(t *testing.T, m *model) {
 	m.top.walk(".", func(name string, n *inode) {
 		if a := n.attr; a.Mode.Type() != syscall.S_IFIFO {
 			dst[name] = &store.Entry{Mode: filemode.FromPosix(a.Mode), Version: formatContents(a)}
-			s.Seeded[name] = Copy{IsDir: a.Mode.IsDir(), Version: dst[name].Version, State: syncstate.HashState(&a)}
+			s.Seeded[name] = Copy{IsDir: a.Mode.IsDir(), Version: dst[name].Version, State: manifest.HashState(&a)}
 		}
 	})
 

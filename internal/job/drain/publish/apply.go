@@ -180,37 +180,26 @@ func (t *txn) ensureDir(ctx context.Context, d *dirState) error {
 		return nil
 	}
 
-	name := wanted
 	err := retryRaces(d.Path, func() error {
-		found, err := t.statDir(ctx, name)
+		found, err := t.statDir(ctx, wanted)
 		switch {
 		case err != nil || found.isDir():
 			return err
 		case found == nil:
-			d.whole, err = t.makeDir(ctx, t, d.dirStep, name)
+			d.whole, err = t.makeDir(ctx, t, d.dirStep, wanted)
 			return err
-		case t.Exact:
-			return cmp.Or(t.moveToConflict(ctx, found, name), errRaced)
 		}
-
-		name = t.dest.nameConflict(wanted, fmt.Sprint(name, int64(d.New.Mtime)))
-		return errRaced
+		return cmp.Or(t.moveToConflict(ctx, found, wanted), errRaced)
 	})
-	if err != nil {
-		return err
+	if err == nil {
+		d.at = wanted
 	}
-
-	if name != wanted {
-		t.addConflict(d.Path, name)
-	}
-	d.at = name
-	return nil
+	return err
 }
 
 func (t *txn) installFile(ctx context.Context, i int) error {
 	s := &t.Steps[i]
 	parent := t.findParent(s.Path)
-	name := ""
 
 	return t.runStep(i, func() error {
 		if err := t.ensureDir(ctx, parent); err != nil {
@@ -223,13 +212,8 @@ func (t *txn) installFile(ctx context.Context, i int) error {
 			return nil
 		}
 
-		name = cmp.Or(name, wanted)
-		err := t.installAs(ctx, i, name)
+		err := t.installAs(ctx, i, wanted)
 		switch {
-		case errors.Is(err, errTaken):
-			// The sequence of names depends only on the file, so a repeated stage-out finds its own copy.
-			name = t.dest.nameConflict(wanted, name+s.Tag)
-			return errRaced
 		case t.Survivors != "" && s.Object != nil && store.IsMissing(err):
 			// In S3 no link holds a staged file. Its job was alive after all, and has published or discarded it. An
 			// error would leave a record that no recovery can complete.
@@ -237,16 +221,12 @@ func (t *txn) installFile(ctx context.Context, i int) error {
 		case errors.Is(err, errBaseLost):
 			t.addConflict(s.Path, "")
 			return nil
-		case err == nil && name != wanted:
-			t.addConflict(s.Path, name)
 		}
 		return err
 	})
 }
 
-var errTaken = errors.New("the owner's version keeps the name")
-
-// installAs makes one attempt to install the file of a step under its path or a conflict name.
+// installAs makes one attempt to install the file of a step.
 func (t *txn) installAs(ctx context.Context, i int, name string) error {
 	s := &t.Steps[i]
 	found, err := t.stat(ctx, name)
@@ -264,8 +244,6 @@ func (t *txn) installAs(ctx context.Context, i int, name string) error {
 	}
 
 	switch {
-	case found == nil && s.Yield && name == s.Path:
-		return errTaken
 	case found == nil:
 	case name == s.Path && t.mayDestroy(s, found):
 		s.Old = found.version
@@ -277,10 +255,8 @@ func (t *txn) installAs(ctx context.Context, i int, name string) error {
 			return nil
 		}
 		s.twin = found.version
-	case t.Exact:
-		return cmp.Or(t.moveToConflict(ctx, found, name), errRaced)
 	default:
-		return errTaken
+		return cmp.Or(t.moveToConflict(ctx, found, name), errRaced)
 	}
 
 	err = t.install(ctx, t, i, name, found)

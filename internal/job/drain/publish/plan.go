@@ -137,7 +137,7 @@ func (p *plan) addSteps(sources []*source, dirs []Dir, removals []Name) error {
 			p.expected[name.Path] = name
 
 			s.steps = append(s.steps, len(p.Steps))
-			p.Steps = append(p.Steps, step{Path: name.Path, Old: name.Version, Tag: fmt.Sprint(s.Size, int64(s.Mtime))})
+			p.Steps = append(p.Steps, step{Path: name.Path, Old: name.Version})
 			all.add(path.Dir(name.Path), true).Changes = true
 		}
 
@@ -311,8 +311,6 @@ func (t *txn) inspectSteps(ctx context.Context, p *plan) error {
 			s.Old = found.version
 		case s.Any:
 			s.Old = None
-		case found == nil:
-			s.Yield = s.Old != None && !t.Exact
 		}
 		return err
 	})

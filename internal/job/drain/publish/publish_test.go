@@ -136,15 +136,15 @@ func testMerge(t *testing.T, k kind) {
 	}
 
 	// The second attempt adds no further copies.
-	for range 2 {
+	for _, conflicts := range []int{2, 0} {
 		j := s.open(Options{Job: "out"})
 		j.versions = map[string]string{"any": Any, "edited": "earlier", "gone": "earlier"}
 		result := j.publish(parseModel("any=1 dir/f=2 edited=3 equal=theirs gone=4 new=5"), "")
 		j.end()
 
-		s.expectFiles("any=1 dir=theirs dir~/f=2 edited=theirs edited~=3 equal=theirs gone~=4 new=5")
+		s.expectFiles("any=1 dir~=theirs dir/f=2 edited=3 edited~=theirs equal=theirs gone=4 new=5")
 		names := slices.Sorted(maps.Keys(result.Versions))
-		if len(result.Conflicts) != 3 || !slices.Equal(names, []string{"any", "equal", "new"}) {
+		if len(result.Conflicts) != conflicts || fmt.Sprint(names) != "[any dir/f edited equal gone new]" {
 			t.Errorf("the result is %+v", result)
 		}
 	}
@@ -159,7 +159,7 @@ func TestLateRecoveryOfStageOutKeepsNewerResults(t *testing.T) {
 
 	must(t, s.write("a", "newer", false))
 	s.recover()
-	s.expectFiles("a=newer a~=1 b=2")
+	s.expectFiles("a=1 a~=newer b=2")
 	s.expectNoArea()
 }
 

@@ -54,10 +54,8 @@ type step struct {
 	Remove bool
 	Old    string // the version that may be destroyed
 	Any    bool   // so may any other, but not by a recovery, which can be days later
-	Yield  bool   // the owner has removed the expected file, which is a conflict in a plain stage-out
 	Keep   bool   // the old file is needed for an undo
 	Stays  bool   // the path already names the inode
-	Tag    string // distinguishes the conflict names of different contents
 
 	Slot   string  // in a directory: the new file, relative to the transaction
 	Object *object // in S3

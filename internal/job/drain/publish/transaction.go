@@ -92,8 +92,8 @@ type Result struct {
 // Conflict is a path that both the job and the owner have changed.
 type Conflict struct {
 	Path string
-	// SavedAs is the path of the owner's version in a drain, and of the job's in a plain stage-out. It is empty if
-	// the owner has changed a base after the commit: the job's version must then be staged in full.
+	// SavedAs is the path of the owner's version. It is empty if the owner has changed a base after the commit:
+	// the job's version must then be staged in full.
 	SavedAs string
 }
 

@@ -68,8 +68,9 @@ func (r *Round) Commit(ctx context.Context) error {
 			p.hasPublished = p.hasPublished || len(results[i].Versions) > 0
 			p.hasMovedOn = p.hasMovedOn || !hasFailed
 			p.hasKept = p.hasKept || hasFailed && results[i].Kept
-			if p.merge != nil {
-				p.merge.recordCommit(ctx, results[i])
+			if p.stageOut != nil {
+				p.recordStageOut(results[i])
+				e.recordConflicts(p.output, results[i])
 			} else {
 				e.recordCommit(p, results[i])
 			}
@@ -101,10 +102,8 @@ func (p *part) newTransaction(keep string) publish.Transaction {
 				f.Names[i].IsRestored = p.restored[name.Path] == f.Origin.State
 			}
 		}
-		if f.merged == nil {
-			t.Files = append(t.Files, f.File)
-		} else if placed, ok := f.place(); ok {
-			t.Files = append(t.Files, placed)
+		if described, isNeeded := f.describe(); isNeeded {
+			t.Files = append(t.Files, described)
 		}
 	}
 	return t

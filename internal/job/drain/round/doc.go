@@ -23,7 +23,7 @@
 //
 // engine.go has what lasts from round to round, and restore.go its initial state. round.go, stage.go and commit.go are
 // the three steps, and finish.go is the last round. A drain copies its directory as package plan says (drainplan.go). A
-// plain stage-out follows symlinks (source.go) and merges with what its destination has (merge*.go). losses.go decides
+// plain stage-out follows symlinks (source.go) and uses that plan without removals (stageout.go). losses.go decides
 // whether a state is whole, and recopy.go brings back what has vanished from a destination by the end.
 // release.go releases files, stubs.go tracks their stubs, stash.go protects their copies, and lostcopy.go plans them.
 package round

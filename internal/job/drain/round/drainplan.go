@@ -95,11 +95,11 @@ func (e *Engine) recordCommit(p *part, result publish.Result) {
 
 func (e *Engine) recordConflicts(o *output, result publish.Result) {
 	for _, c := range result.Conflicts {
-		if c.SavedAs == "" {
+		if c.SavedAs != "" {
+			o.tally.Update(func(p *transfer.Progress) { p.Conflicts++ })
+			e.options.Warn(o.describeConflict(c))
+		} else if o.planner != nil {
 			o.planner.Invalidate(store.Unescape(c.Path))
-			continue
 		}
-		o.tally.Update(func(p *transfer.Progress) { p.Conflicts++ })
-		e.options.Warn(o.describeConflict(c))
 	}
 }

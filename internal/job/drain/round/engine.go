@@ -312,13 +312,15 @@ func (o *output) quotePath(name string) string { return filetree.Quote(o.formatP
 
 func (o *output) describeConflict(c publish.Conflict) string {
 	text := "conflict: " + o.quotePath(c.Path) + " was changed on both sides"
-	switch {
-	case c.SavedAs == "":
+	if c.SavedAs == "" {
 		return text + ", and was left as it is"
-	case o.spec.Drain:
-		return text + "; the version from the destination is saved as " + o.quotePath(c.SavedAs)
 	}
-	return text + "; the version from BenchFS is saved as " + o.quotePath(c.SavedAs)
+
+	saved := "as " + o.quotePath(c.SavedAs)
+	if path.Dir(c.SavedAs) == path.Dir(c.Path) {
+		saved = "beside it as " + filetree.Quote(path.Base(c.SavedAs))
+	}
+	return text + "; the version from the destination is saved " + saved
 }
 
 // listMounts returns the paths at which programs see BenchFS.

@@ -336,7 +336,7 @@ func (l *lastRound) awaitSnapshot(ctx context.Context, w *snapshot.Watch) (*snap
 
 // planParts gives the round the parts that have both a source and a destination.
 func (l *lastRound) planParts(ctx context.Context, sources map[*output]*source) {
-	assignments := &assignments{isShared: len(l.outputs) > 1}
+	claimed := claims{}
 
 	// A drain's destination may lie within that of a plain stage-out, which must not write there too.
 	for i, o := range l.drains {
@@ -344,7 +344,7 @@ func (l *lastRound) planParts(ctx context.Context, sources map[*output]*source) 
 		if n := l.tree.Root(i); n != nil {
 			top = n.Attr.Ino
 		}
-		assignments.assign(o.location.RealPath(), top)
+		claimed[o.location.RealPath()] = top
 	}
 
 	for _, p := range l.all {
@@ -352,7 +352,7 @@ func (l *lastRound) planParts(ctx context.Context, sources map[*output]*source) 
 		if p.spec.Drain {
 			err = l.planDrain(p)
 		} else {
-			err = l.planMerge(ctx, p, sources[p.output], assignments)
+			err = l.planStageOut(ctx, p, sources[p.output], claimed)
 		}
 
 		if err == nil {
@@ -366,12 +366,11 @@ func (l *lastRound) planParts(ctx context.Context, sources map[*output]*source) 
 	}
 }
 
-// listFiles returns what differs from the destination, under the job's own names. If withFailed is set, it reads
-// nothing that the staging of a drain changes.
+// listFiles returns what differs from the destination. If withFailed is set, it reads nothing that the staging of a
+// drain changes.
 func (p *part) listFiles(withFailed bool) (files []publish.File) {
 	for _, f := range p.files {
-		isEqual := f.merged != nil && f.merged.isEqual
-		if !isEqual && (withFailed || f.err == nil) && p.checkName(f.Names[0].Path) == nil {
+		if !f.isEqual && (withFailed || f.err == nil) && p.checkName(f.Names[0].Path) == nil {
 			files = append(files, f.File)
 		}
 	}

@@ -128,8 +128,8 @@ func (r *Round) findLosses() {
 func (r *Round) addProblem(ino posix.Ino, err error) {
 	for _, p := range r.parts {
 		var paths []string
-		if p.merge != nil {
-			paths = p.merge.source.listPaths(ino)
+		if p.stageOut != nil {
+			paths = p.stageOut.source.listPaths(ino)
 		} else {
 			paths = p.planner.ListPaths(ino)
 		}

@@ -9,7 +9,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
-	"github.com/benchfs/benchfs/internal/job/syncstate"
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -143,13 +143,13 @@ func (e *Engine) findIntactCopy(ctx context.Context, a *posix.Attr) place {
 
 // lostFile is a name that a round has left out.
 type lostFile struct {
-	state syncstate.State
+	state manifest.State
 	cause error
 }
 
 func (e *Engine) noteLost(p *part, f *file, cause error) {
 	for _, name := range f.Names {
-		p.lost[name.Path] = lostFile{syncstate.HashState(&f.node.Attr), cause}
+		p.lost[name.Path] = lostFile{manifest.HashState(&f.node.Attr), cause}
 		if p.spec.Drain {
 			missing := Missing{Path: p.formatPath(name.Path), Err: cause}
 			e.warnOnce(fmt.Sprint(f.node.Attr.Ino, missing.Path), "lost: "+missing.String())

@@ -10,6 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/drain/space"
@@ -53,8 +55,8 @@ type part struct {
 	owners  []*file         // for each item
 	garbage []string        // staged names that the round has no use for
 
-	change *plan.Change // of a drain
-	merge  *merge       // of a plain stage-out
+	change   *plan.Change // of a drain
+	stageOut *stageOut    // of a plain stage-out
 
 	result SpecResult // so far; only the last round reports it
 }
@@ -70,8 +72,24 @@ type file struct {
 	isPatched     bool // Base has older data, even if only the size differs
 	isUnavailable bool // the snapshot cannot be read, so only what is staged already can be published
 
-	drained *plan.File  // in a drain
-	merged  *mergedFile // in a plain stage-out
+	drained *plan.File // in a drain
+
+	existing *store.Entry // a file in its place that is compared before any copying, or nil
+	isEqual  bool         // that has the same contents
+}
+
+// describe returns a staged file as a transaction needs it, and whether it needs publishing at all.
+func (f *file) describe() (_ publish.File, isNeeded bool) {
+	described := f.File
+	if !f.isEqual {
+		return described, true
+	}
+
+	// Only the attributes can differ. Those of a file that the owner has written stay as they are.
+	described.Staged = ""
+	described.Base = publish.Name{Path: f.existing.Path, Version: f.existing.StableVersion()}
+	differs := f.existing.Mode != f.Mode || f.existing.Mtime != f.Mtime
+	return described, differs && f.Names[0].Version != publish.None
 }
 
 func newFile(n *plan.Node) *file {
@@ -248,14 +266,13 @@ func (h *holds) finishRead(ino posix.Ino, size int64) []posix.Ino {
 
 // runConcurrently calls f for each index below n.
 func runConcurrently(n int, f func(i int)) {
-	var next atomic.Int64
-	var wg sync.WaitGroup
-	for range min(n, concurrentRequests) {
-		wg.Go(func() {
-			for i := next.Add(1); i <= int64(n); i = next.Add(1) {
-				f(int(i - 1))
-			}
+	var group errgroup.Group
+	group.SetLimit(concurrentRequests)
+	for i := range n {
+		group.Go(func() error {
+			f(i)
+			return nil
 		})
 	}
-	wg.Wait()
+	_ = group.Wait() // the callers keep an error for each index
 }

@@ -3,7 +3,6 @@ package round
 import (
 	"cmp"
 	"io/fs"
-	"iter"
 	"maps"
 	"path"
 	"slices"
@@ -87,28 +86,27 @@ func (v *snapshotView) Lstat(name string) (fs.FileInfo, error) { return v.live.L
 // source is the directory or file of a plain stage-out as its copy will be: with each symlink kept, rewritten or
 // replaced by its target. Its paths are relative to dir.
 type source struct {
-	view     *snapshotView
-	resolver *links.Resolver
-	dir      string                 // absolute, as the user has spelled it
-	top      *plan.Node             // the directory, or the only file
-	only     string                 // the name of that file, or ""
-	links    map[string]sourceEntry // what the symlinks become
-	counts   transfer.Tally         // of links
-	err      error
+	view      *snapshotView
+	resolver  *links.Resolver
+	dir       string                // absolute, as the user has spelled it
+	top       *plan.Node            // the directory, or the only file
+	only      string                // the name of that file, or ""
+	links     map[string]sourceLink // the symlinks that are not copied as they are
+	counts    transfer.Tally        // of links, and the totals
+	xattrDirs []string              // absolute paths of the directories below the top that have extended attributes
+	err       error
 }
 
-// sourceEntry is a name in a source.
-type sourceEntry struct {
-	path     string
-	node     *plan.Node
-	target   string     // if node is a symlink
-	link     *plan.Node // the symlink whose place node takes, or nil
-	resolved string     // in that case, the absolute path of node
+// sourceLink is a symlink that is rewritten or followed.
+type sourceLink struct {
+	original *plan.Node
+	copied   *plan.Node
+	resolved string // the absolute path of copied if the link is followed, or ""
 }
 
 // newSource is valid only if the view lacks nothing afterwards.
 func newSource(o *output, view *snapshotView) *source {
-	s := &source{view: view, dir: o.spec.Path, links: map[string]sourceEntry{}}
+	s := &source{view: view, dir: o.spec.Path, links: map[string]sourceLink{}}
 	s.resolver = &links.Resolver{FS: view, Top: s.dir, InCluster: true, Mounts: o.listMounts()}
 
 	resolved := s.dir
@@ -128,6 +126,7 @@ func newSource(o *output, view *snapshotView) *source {
 	case s.top.Attr.Mode.IsDir():
 		s.resolveLinks(".", s.top)
 	case s.top.Attr.Mode.IsRegular():
+		s.count(s.top)
 		s.only = path.Base(s.dir)
 		s.dir = path.Dir(s.dir)
 	default:
@@ -136,16 +135,32 @@ func newSource(o *output, view *snapshotView) *source {
 	return s
 }
 
-// resolveLinks decides on the symlinks below a directory.
+// resolveLinks decides on the symlinks below a directory, and takes note of what else is there.
 func (s *source) resolveLinks(dir string, n *plan.Node) {
 	for name, child := range n.Children() {
 		if child.Attr.Mode.IsSymlink() {
 			child = s.resolveLink(path.Join(dir, name), child)
 		}
-		if child.Attr.Mode.IsDir() {
-			s.resolveLinks(path.Join(dir, name), child)
+		if !child.Attr.Mode.IsDir() {
+			s.count(child)
+			continue
 		}
+		if child.Attr.HasXattrs {
+			s.xattrDirs = append(s.xattrDirs, path.Join(s.dir, dir, name))
+		}
+		s.resolveLinks(path.Join(dir, name), child)
 	}
+}
+
+func (s *source) count(n *plan.Node) {
+	s.counts.Update(func(p *transfer.Progress) {
+		if n.Attr.Mode.IsRegular() {
+			p.TotalFiles++
+			p.TotalBytes += n.Attr.Size
+		} else if n.Attr.Mode.IsSymlink() {
+			p.TotalFiles++
+		}
+	})
 }
 
 // resolveLink returns the inode that is copied for a symlink.
@@ -156,33 +171,27 @@ func (s *source) resolveLink(name string, link *plan.Node) *plan.Node {
 
 	if decision.Data != nil {
 		if n := s.view.require(decision.Resolved); n != nil {
-			s.links[name] = sourceEntry{path: name, node: n, link: link, resolved: decision.Resolved}
+			s.links[name] = sourceLink{original: link, copied: n, resolved: decision.Resolved}
 			return n
 		}
 	}
 
-	s.links[name] = sourceEntry{path: name, node: link, target: cmp.Or(decision.Target, link.Target)}
+	if decision.Target != "" && decision.Target != link.Target {
+		rewritten := &plan.Node{Inode: link.Inode}
+		rewritten.Target = decision.Target
+		rewritten.Attr.Size = int64(len(decision.Target))
+		s.links[name] = sourceLink{original: link, copied: rewritten}
+	}
 	return link
 }
 
-// list returns the entries of a directory.
-func (s *source) list(dir string, n *plan.Node) iter.Seq[sourceEntry] {
-	return func(yield func(sourceEntry) bool) {
-		if s.only != "" {
-			yield(sourceEntry{path: s.only, node: s.top})
-			return
-		}
-
-		for name, child := range n.Children() {
-			entry := sourceEntry{path: path.Join(dir, name), node: child}
-			if child.Attr.Mode.IsSymlink() {
-				entry = s.links[entry.path]
-			}
-			if !yield(entry) {
-				return
-			}
-		}
+// listSeedDirs returns the directories in which stage-ins may have recorded files of s, parents first.
+func (s *source) listSeedDirs() []string {
+	dirs := []string{s.dir}
+	for dirs[0] != path.Dir(dirs[0]) {
+		dirs = slices.Insert(dirs, 0, path.Dir(dirs[0]))
 	}
+	return append(dirs, s.xattrDirs...)
 }
 
 // listPaths returns the paths at which the source shows an inode.
@@ -195,10 +204,10 @@ func (s *source) listPaths(ino posix.Ino) (paths []string) {
 	for _, name := range n.ListPaths(s.top) {
 		paths = append(paths, path.Join(s.only, name))
 	}
-	for _, entry := range s.links {
-		if entry.link != nil {
-			for _, name := range n.ListPaths(entry.node) {
-				paths = append(paths, path.Join(entry.path, name))
+	for at, link := range s.links {
+		if link.resolved != "" {
+			for _, name := range n.ListPaths(link.copied) {
+				paths = append(paths, path.Join(at, name))
 			}
 		}
 	}

@@ -27,7 +27,7 @@ import (
 func (f *file) nameStaged(off, length int64) string {
 	a := &f.node.Attr
 	name := fmt.Sprintf("%x-%x-%x-%x-%x", uint64(a.Ino), uint64(a.Btime), a.DataVersion, off, length)
-	if f.merged != nil {
+	if f.drained == nil {
 		// A plain stage-out makes a separate file for each path of an inode.
 		name += fmt.Sprintf("-%x", xxhash.Sum64String(f.Names[0].Path))
 	}
@@ -201,9 +201,7 @@ func (r *Round) addItems(p *part, f *file, staged map[string]int64) {
 		}
 
 		item.File = r.snapshot.File(&f.node.Inode)
-		if f.merged != nil {
-			item.Compare = f.merged.twin
-		}
+		item.Compare = f.existing
 		p.items = append(p.items, item)
 		p.owners = append(p.owners, f)
 		f.copies++
@@ -214,7 +212,7 @@ func (r *Round) addItems(p *part, f *file, staged map[string]int64) {
 	r.remaining.Add(bytes)
 	p.tally.AddBytes(f.Size-bytes, true)
 	if f.copies == 0 {
-		p.tally.AddFile(f.Size > 0 || f.merged != nil && f.merged.isEqual)
+		p.tally.AddFile(f.Size > 0 || f.isEqual)
 	}
 }
 
@@ -330,7 +328,7 @@ func (r *Round) newObserver(ctx context.Context, p *part) transfer.Observer {
 			f.err = cmp.Or(f.err, err)
 			f.copies--
 			if equal {
-				f.merged.isEqual = true
+				f.isEqual = true
 			}
 			if f.copies == 0 && f.err == nil {
 				p.tally.AddFile(equal)

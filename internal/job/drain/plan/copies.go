@@ -5,8 +5,7 @@ import (
 	"slices"
 	"strings"
 
-	jobmanifest "github.com/benchfs/benchfs/internal/job/manifest"
-	"github.com/benchfs/benchfs/internal/job/syncstate"
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -14,12 +13,12 @@ import (
 // Copy is a file or directory that a drain has at its destination.
 type Copy struct {
 	IsDir   bool
-	Version string          // of a file, at the destination; "" if its owner is known to have edited it
-	State   syncstate.State // of the original when it was copied, or 0 if that is not known
-	Size    int64           // of a file, in bytes
+	Version string         // of a file, at the destination; "" if its owner is known to have edited it
+	State   manifest.State // of the original when it was copied, or 0 if that is not known
+	Size    int64          // of a file, in bytes
 	Mtime   posix.Time
-	Chunks  *syncstate.Chunks // nil if they were not listed
-	Sums    blocksum.Sums     // of a regular file, if they are known
+	Chunks  *manifest.Chunks // nil if they were not listed
+	Sums    blocksum.Sums    // of a regular file, if they are known
 
 	ino          posix.Ino // of the original, if this is a regular file that can serve as a base; otherwise 0
 	dataVersion  uint64    // of the original, or unknownDataVersion
@@ -31,7 +30,7 @@ type Copy struct {
 const unknownDataVersion = math.MaxUint64
 
 // NewRecordedCopy returns the copy that an entry of the stored manifest describes, for [Planner.Adopt].
-func NewRecordedCopy(e jobmanifest.Entry) Copy {
+func NewRecordedCopy(e manifest.Entry) Copy {
 	c := Copy{IsDir: e.Mode.IsDir(), State: e.Origin.State, Size: e.Size, Mtime: e.Mtime}
 	if !c.IsDir {
 		c.Version = e.Version
@@ -45,7 +44,7 @@ func NewRecordedCopy(e jobmanifest.Entry) Copy {
 
 func newCopy(n *Node, version string) Copy {
 	a := &n.Attr
-	c := Copy{IsDir: a.Mode.IsDir(), Version: version, State: syncstate.HashState(a), Size: a.Size, Mtime: a.Mtime}
+	c := Copy{IsDir: a.Mode.IsDir(), Version: version, State: manifest.HashState(a), Size: a.Size, Mtime: a.Mtime}
 	c.isLocked = IsLocked(n)
 	if a.Mode.IsRegular() && version != "" {
 		c.ino = a.Ino
@@ -90,19 +89,19 @@ func (e *entry) walk(path string, visit func(string, *entry) bool) bool {
 	return true
 }
 
-// manifest lists what a drain has at its destination. Other files there are their owner's, and are not listed.
-type manifest struct {
+// copyTree is the manifest of a destination in memory. Other files there are their owner's, and are not listed.
+type copyTree struct {
 	top   *entry
 	byIno map[posix.Ino][]*entry
 	count int // of entries
 }
 
-func newManifest() manifest {
-	return manifest{top: &entry{Copy: Copy{IsDir: true}}, byIno: map[posix.Ino][]*entry{}, count: 1}
+func newCopyTree() copyTree {
+	return copyTree{top: &entry{Copy: Copy{IsDir: true}}, byIno: map[posix.Ino][]*entry{}, count: 1}
 }
 
 // find returns nil for a path that is not listed.
-func (m *manifest) find(path string) *entry {
+func (m *copyTree) find(path string) *entry {
 	e := m.top
 	for name := range splitPath(path) {
 		e = e.child(name)
@@ -111,7 +110,7 @@ func (m *manifest) find(path string) *entry {
 }
 
 // set adds or replaces an entry. Missing ancestors become directories in an unknown state.
-func (m *manifest) set(path string, c Copy) {
+func (m *copyTree) set(path string, c Copy) {
 	e := m.top
 	for name := range splitPath(path) {
 		if e.children == nil {
@@ -127,7 +126,7 @@ func (m *manifest) set(path string, c Copy) {
 	m.update(e, c)
 }
 
-func (m *manifest) update(e *entry, c Copy) {
+func (m *copyTree) update(e *entry, c Copy) {
 	if !c.IsDir {
 		for _, child := range e.children {
 			m.remove(child)
@@ -147,7 +146,7 @@ func (m *manifest) update(e *entry, c Copy) {
 }
 
 // remove takes out e, which may be nil, and what is below it.
-func (m *manifest) remove(e *entry) {
+func (m *copyTree) remove(e *entry) {
 	if e != nil {
 		m.update(e, Copy{})
 		delete(e.parent.children, e.name)

@@ -23,18 +23,18 @@ func TestStageOutMerges(t *testing.T) {
 		{
 			name:   "three ways",
 			before: "dst/edited=0 dst/d/deleted=0 dst/both=0 dst/same=0 dst/lost=0 dst/ours=0 dst/kept=0",
-			in:     "dst:/o", out: "dst:/o", conflicts: 3,
+			in:     "dst:/o", out: "dst:/o", conflicts: 2,
 			changes: "dst/edited=y -dst/d/deleted -dst/d dst/both=y dst/same=s -dst/lost dst/new=y dst/l>x " +
 				"/o/both=j /o/same=s /o/lost=j /o/new=j /o/ours=j -/o/kept /o/l>x",
-			want: "both=y both~conflict=j edited=y kept=0 l>x lost~conflict=j new=y new~conflict=j ours=j same=s",
+			want: "both=j both~conflict=y edited=y kept=0 l>x lost=j new=j new~conflict=y ours=j same=s",
 		},
 		{
-			name: "merge base below the top", before: "dst/p/f=0", in: "dst/p:/o/p", changes: "dst/p/f=y /o/g=j",
+			name: "seed below the top", before: "dst/p/f=0", in: "dst/p:/o/p", changes: "dst/p/f=y /o/g=j",
 			out: "dst:/o", want: "g=j p/f=y",
 		},
 		{
 			name: "changes of kind", before: "dst/f=0 dst/d/", in: "dst:/o", changes: "-/o/f /o/f/g=j -/o/d /o/d=j",
-			out: "dst:/o", want: "d~conflict=j f=0 f~conflict/g=j", conflicts: 2,
+			out: "dst:/o", want: "d~conflict=j f=0 f~conflict/g=j", missing: 2,
 		},
 		{
 			name: "untracked obstacles", changes: "far/ dst/l>../far dst/d/ /o/l/f=1 /o/d=2", out: "dst:/o",
@@ -52,7 +52,7 @@ func TestStageOutMerges(t *testing.T) {
 		},
 		{
 			name: "into a followed link", before: "dst/edited=0 dst/both=0 p/l>../dst", in: "p:/o", conflicts: 1,
-			changes: "dst/edited=y dst/both=y /o/l/both=j", out: "p/l:/o/l", want: "both=y both~conflict=j edited=y",
+			changes: "dst/edited=y dst/both=y /o/l/both=j", out: "p/l:/o/l", want: "both=j both~conflict=y edited=y",
 		},
 		{
 			name: "behind staged links", before: "dst/s/f=0 dst/s/same=0 dst/r/l>../s", in: "dst:/o", missing: 1,
@@ -64,7 +64,7 @@ func TestStageOutMerges(t *testing.T) {
 		},
 		{
 			name: "redirected link", before: "v1/f=1 dst/f=2 l>v1", in: "l:/o", changes: "-l l>dst", out: "l:/o",
-			want: "f=2 f~conflict=1", conflicts: 1,
+			want: "f=1 f~conflict=2", conflicts: 1,
 		},
 		{
 			name: "collision", changes: "/a/d/f=1 /a/d/g=2 /b/d/f=3 /b/d/h=4", out: "dst:/a dst:/b dst:/a",
@@ -95,6 +95,7 @@ func TestStageOutMerges(t *testing.T) {
 					if conflicts != tt.conflicts || missing != tt.missing || r.Salvageable {
 						f.t.Errorf("run %d: %+v", run, r)
 					}
+					tt.conflicts = 0 // the first run has settled them
 				}
 			})
 		})
@@ -132,8 +133,8 @@ func TestStageOutKeepsLateEdits(t *testing.T) {
 			return nil
 		}}))
 		f.must(f.engine.Finish(f.t.Context(), FinishOptions{Salvaged: true}).Err())
-		f.checkFiles("dst", "f=you f~conflict=job")
-		f.checkFiles("salvaged", "f=you f~conflict=job")
+		f.checkFiles("dst", "f=job f~conflict=you")
+		f.checkFiles("salvaged", "f=job f~conflict=you")
 	})
 }
 
