@@ -69,6 +69,19 @@ func TestDrainFollowsTheJob(t *testing.T) {
 	}
 }
 
+func TestDrainMessages(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	out := j.runScript(0, "--drain out:/out", `cd out; head -c 1M /dev/urandom >a; echo 1 >both; benchfs drain wait
+		other="unshare --map-user=4242 --map-group=4242"
+		if $other true; then fails 'the user who started the job' $other benchfs drain wait; fi
+		echo theirs >$H/out/both; mv a b; echo 2 >both`)
+	j.expect("log", "saved beside it as 'both.benchfs-conflict-")
+	if !strings.Contains(out, "out: done, ") || regexp.MustCompile(`done, .* MiB in`).MatchString(out) {
+		t.Errorf("a renamed file must not count as copied:\n%s", out)
+	}
+}
+
 // The job removes each checkpoint long before it can have been copied, and is never quiet.
 func TestDrainSlowerThanTheJob(t *testing.T) {
 	NeedMount(t)

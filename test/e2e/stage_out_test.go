@@ -66,7 +66,7 @@ func TestStageOutMergesWithSource(t *testing.T) {
 		sh(t, ours, `touch -r sly ../../../time; rm -r todir tofile; mkdir todir; echo all >same
 			for f in both new lost todir/f tofile result; do echo job >$f; done
 			echo job 1<>sly; touch -r ../../../time sly`)
-		
+
 		// The first run settles the conflicts, and fails for the two changes of kind.
 		for run, result := range []string{"job", "again"} {
 			sh(t, ours, "echo "+result+" >result")

@@ -71,6 +71,9 @@ func waitForDrain(ctx context.Context, a *app.App, force bool) error {
 	switch {
 	case errors.Is(err, drain.ErrNoDrain):
 		return app.WithHint(err, "Run this inside a job of 'benchfs run --drain'.")
+	case errors.Is(err, drain.ErrOtherUser):
+		return app.WithHint(err, "Run this as the user who started the job. In a container or a user namespace, "+
+			"keep that user's ID.")
 	case err != nil:
 		// An interruption is reported as such, and not as the failure of the call that it has hit.
 		return cmp.Or(ctx.Err(), err)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"io/fs"
 	"math"
 	"sync"
 	"syscall"
@@ -70,11 +71,18 @@ func (a rootAttrs) write(ctx context.Context, name string, value any) error {
 // ErrNoDrain is returned by [Wait] for a cluster without a drain.
 var ErrNoDrain = errors.New("this file system has no drain")
 
+// ErrOtherUser is returned by [Wait] if the caller may not use the attributes of the root.
+var ErrOtherUser = errors.New("this user may not ask the job to drain")
+
 // Wait has the job's drain take a snapshot at once, and returns nil when its destinations show a state from after the
 // call. With force, that state may lack what a dead mount has lost. warn is told why the wait takes long. Wait fails if
 // the drain keeps failing, or ends.
 func Wait(ctx context.Context, fsys *client.FS, force bool, warn func(string)) error {
-	return wait(ctx, rootAttrs{fsys}, force, warn)
+	err := wait(ctx, rootAttrs{fsys}, force, warn)
+	if errors.Is(err, fs.ErrPermission) {
+		return ErrOtherUser
+	}
+	return err
 }
 
 func wait(ctx context.Context, box mailbox, force bool, warn func(string)) error {

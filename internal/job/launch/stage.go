@@ -58,10 +58,16 @@ func (l *transferLog) finish(p transfer.Progress, err error) {
 
 	if p.Files == 0 && p.Bytes == 0 {
 		l.log.Printf("%s: %s", l.label, l.ifEmpty)
-	} else {
-		l.log.Printf("%s: done, %s, %s in %.1f s", l.label, english.Plural(int(p.Files), "file", ""),
-			bytesize.Format(p.Bytes), time.Since(l.start).Seconds())
+		return
 	}
+
+	// Files that were only renamed or are unchanged would make the transfer seem faster than it was.
+	line := fmt.Sprintf("%s: done, %s, %s in %.1f s", l.label, english.Plural(int(p.Files), "file", ""),
+		bytesize.Format(p.Bytes-p.SkippedBytes), time.Since(l.start).Seconds())
+	if p.SkippedBytes > 0 {
+		line += "; another " + bytesize.Format(p.SkippedBytes) + " needed no copying"
+	}
+	l.log.Print(line)
 }
 
 func (g *group) listWorkers() (workers []transfer.Worker) {

@@ -348,8 +348,8 @@ func TestHolesStayCheap(t *testing.T) {
 	// The first grows the file in place, and the second has to copy it.
 	const size = 1 << 36
 	for _, names := range [][]Name{
-{{Path: "a", Version: Any}}, {{Path: "a", Version: Any}, {Path: "b", Version: None}},
-} {
+		{{Path: "a", Version: Any}}, {{Path: "a", Version: Any}, {Path: "b", Version: None}},
+	} {
 		f := File{Names: names, Mode: 0o644, Size: size, Base: Name{Path: "a", Version: j.versions["a"]}}
 		f.Patches = []Patch{{size / 2, 1, j.stage(node{mode: 0o644, data: []byte("x")})}}
 		results, err := Commit(j.ctx, Transaction{Dest: j.Dest, Files: []File{f}})
@@ -554,7 +554,7 @@ func TestBadTransactions(t *testing.T) {
 	for _, name := range []string{"", ".", "..", "../f", "/f", "a//b", ".benchfs", ".benchfs/README", "a\x00"} {
 		bad = append(bad, Transaction{Files: []File{{Names: []Name{{Path: name, Version: Any}}}}},
 			Transaction{Removals: []Name{{Path: name, Version: Any}}},
-Transaction{Removals: []Name{{Path: name, Version: Directory}}})
+			Transaction{Removals: []Name{{Path: name, Version: Directory}}})
 	}
 
 	for _, tx := range bad {

@@ -315,12 +315,8 @@ func (o *output) describeConflict(c publish.Conflict) string {
 	if c.SavedAs == "" {
 		return text + ", and was left as it is"
 	}
-
-	saved := "as " + o.quotePath(c.SavedAs)
-	if path.Dir(c.SavedAs) == path.Dir(c.Path) {
-		saved = "beside it as " + filetree.Quote(path.Base(c.SavedAs))
-	}
-	return text + "; the version from the destination is saved " + saved
+	return text + "; the version from the destination is saved " +
+		describeSaved(o.formatPath(c.Path), o.formatPath(c.SavedAs))
 }
 
 // listMounts returns the paths at which programs see BenchFS.

@@ -2,6 +2,7 @@ package round
 
 import (
 	"errors"
+	"path"
 	"strings"
 
 	"github.com/dustin/go-humanize/english"
@@ -58,9 +59,17 @@ type Missing struct {
 func (m Missing) String() string {
 	line := filetree.Quote(m.Path) + ": " + store.DescribeError(m.Err)
 	if m.SavedAs != "" {
-		line += "; saved as " + filetree.Quote(m.SavedAs)
+		line += "; saved " + describeSaved(m.Path, m.SavedAs)
 	}
 	return line
+}
+
+// describeSaved says where a version of a file is, without repeating a directory that the message has named already.
+func describeSaved(name, savedAs string) string {
+	if path.Dir(name) == path.Dir(savedAs) {
+		return "beside it as " + filetree.Quote(path.Base(savedAs))
+	}
+	return "as " + filetree.Quote(savedAs)
 }
 
 // MissingError lists what has not arrived.
