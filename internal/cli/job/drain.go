@@ -33,7 +33,7 @@ func DrainCommand(a *app.App) *cobra.Command {
 			return cmd.Help()
 		},
 	}
-	for _, sub := range []*cobra.Command{waitCommand(a), recoverCommand(a), undoCommand(a)} {
+	for _, sub := range []*cobra.Command{waitCommand(a), recoverCommand(a), undoCommand(a), keptCommand(a)} {
 		a.AddJSONFlag(sub)
 		cmd.AddCommand(sub)
 	}
@@ -138,6 +138,9 @@ func recoverDestination(ctx context.Context, a *app.App, arg string, others []st
 		return err
 	}
 	r, err := publish.Recover(ctx, location, others...)
+	for _, line := range r.Warnings {
+		a.Warn(line)
+	}
 	if err != nil {
 		err = fmt.Errorf("recover %s: %w", filetree.Quote(top), err)
 		return app.WithHint(err, "Fix the cause, and run the same command again.")
@@ -188,7 +191,7 @@ func undoCommand(a *app.App) *cobra.Command {
 		Short: "Bring back what the end of a failed job has replaced or removed",
 		Long: `Take DST back to its state before a job failed or was terminated. Use this if the
 job has left a half-written checkpoint in place of a good one. ID is the one that
-the job has printed, by default the newest; 'benchfs drain recover' lists them.
+the job has printed, by default the newest; 'benchfs drain kept' lists them.
 
 Nothing is destroyed: the command prints another that reverses it. No cluster is
 needed. A job that is draining to DST stops with an error.`,
@@ -209,6 +212,7 @@ needed. A job that is draining to DST stops with an error.`,
 type undone struct {
 	ID        string     `json:"id"`
 	Reverse   string     `json:"reverse,omitempty"` // the ID whose undo reverses this one
+	Lost      []string   `json:"lost"`              // paths whose old versions no longer exist
 	Conflicts []conflict `json:"conflicts"`
 }
 
@@ -221,14 +225,20 @@ func undo(ctx context.Context, a *app.App, arg, id string) error {
 	if err != nil {
 		hint := "Fix the cause, and run 'benchfs drain recover' before you try again."
 		if errors.Is(err, publish.ErrNotKept) {
-			hint = "'benchfs drain recover' lists what is kept. A later job that succeeds removes it."
+			hint = "'benchfs drain kept' lists what is kept. A later job that succeeds removes it."
 		}
 		return app.WithHint(fmt.Errorf("undo in %s: %w", filetree.Quote(top), err), hint)
 	}
 
 	conflicts := reportConflicts(a, top, u.Conflicts)
+	lost := []string{}
+	for _, name := range u.Lost {
+		name = store.JoinAddress(top, name)
+		a.Warn(filetree.Quote(name) + " is left as it is, since its old version no longer exists")
+		lost = append(lost, name)
+	}
 	if a.JSON {
-		return app.PrintJSON(a.Out, undone{ID: u.ID, Reverse: u.Reverse, Conflicts: conflicts})
+		return app.PrintJSON(a.Out, undone{ID: u.ID, Reverse: u.Reverse, Lost: lost, Conflicts: conflicts})
 	}
 	a.Printf("%s: brought back the files that were kept as %s\n", a.Printable(top), a.Printable(u.ID))
 	if u.Reverse != "" {

@@ -683,12 +683,12 @@ var mutants = []mutant{
 	},
 	{
 		"a recovery shares a file with a paused writer", "internal/job/drain/publish/treepatch.go",
-		" || started && t.recovering", "",
+		" || !d.isAppend() && slices.Contains(p.reopened, d.base.id().ino)", "",
 		"./internal/job/drain/publish", "TestEachOperation",
 	},
 	{
 		"a recovery patches over the owner's edit", "internal/job/drain/publish/treepatch.go",
-		"err = tr.checkHalfPatched(ctx, t, k, base)", "",
+		"if file.version != p.Version {", "if false {",
 		"./internal/job/drain/publish", "TestInterruptedPatch",
 	},
 	{

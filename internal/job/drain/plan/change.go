@@ -46,6 +46,14 @@ type File struct {
 	earlier *Name // a copy of older data, of which FindPatches may make a base
 }
 
+// FindEarlier returns the path at which the destination has older data of the same inode, or "".
+func (f *File) FindEarlier() string {
+	if f.earlier == nil {
+		return ""
+	}
+	return f.earlier.Path
+}
+
 // IsEmpty reports whether the destination is up to date.
 func (c *Change) IsEmpty() bool { return len(c.Files)+len(c.Dirs)+len(c.Removals) == 0 }
 

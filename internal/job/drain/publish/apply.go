@@ -45,7 +45,7 @@ func (t *txn) apply(ctx context.Context) error {
 	}
 
 	t.index()
-	if err := t.start(ctx, t); err != nil {
+	if err := t.start(ctx); err != nil {
 		return err
 	}
 
@@ -59,7 +59,12 @@ func (t *txn) apply(ctx context.Context) error {
 	if err := t.removeNames(ctx, false); err != nil {
 		return err
 	}
-	if err := t.settle(ctx, t); err != nil {
+	if b, ok := t.backend.(*bucket); ok {
+		if err := b.abortUploads(ctx, t); err != nil {
+			return err
+		}
+	}
+	if err := t.noteNewVersions(ctx); err != nil {
 		return err
 	}
 
@@ -76,16 +81,41 @@ func (t *txn) apply(ctx context.Context) error {
 	}
 
 	// From here on no step is repeated, so finish may delete their sources.
-	outcome := &record{}
-	if t.item.keep != "" {
-		outcome = &t.record
-	}
-	if err := save(ctx, t.backend, t.join(doneFile), outcome); err != nil {
+	if err := save(ctx, t.backend, t.join(doneFile), true); err != nil {
 		return err
 	}
 
 	t.applied = true
 	return nil
+}
+
+// start does what has to precede the first change of a name.
+func (t *txn) start(ctx context.Context) error {
+	if t.tree == nil {
+		return t.keepOldVersions(ctx)
+	}
+
+	for _, level := range t.splitLevels() {
+		err := forEach(ctx, len(level), func(i int) error { return t.tree.unlockDir(ctx, t, level[i].Path) })
+		if err != nil {
+			return err
+		}
+	}
+
+	// The reserve is for the new results, so it is freed after the old versions have taken their space, unless there
+	// is not even room to note that they have been given up.
+	err := t.keepOldVersions(ctx)
+	if err := ignoreMissing(t.tree.unlink(t.join(reserveFile))); err != nil {
+		return err
+	}
+	if store.IsFull(err) {
+		err = t.keepOldVersions(ctx)
+	}
+	if err != nil {
+		return err
+	}
+
+	return forEach(ctx, len(t.Steps), func(i int) error { return t.tree.patchLinked(ctx, t, i) })
 }
 
 func (t *txn) forEachDirUpward(ctx context.Context, f func(*dirState) error) error {
@@ -235,6 +265,9 @@ func (t *txn) installAs(ctx context.Context, i int, name string) error {
 	}
 
 	installed, err := t.isInstalled(ctx, t, i, found)
+	if err == nil && !installed && t.tree != nil {
+		installed, err = t.tree.patchNamed(ctx, t, s, found)
+	}
 	if err != nil {
 		return err
 	}
@@ -243,25 +276,53 @@ func (t *txn) installAs(ctx context.Context, i int, name string) error {
 		return nil
 	}
 
+	// The install destroys what has the name. That is right for the expected version, and for the very contents that
+	// take its place. Any other file first gets a second name, and keeps its own so that no reader misses it.
 	switch {
-	case found == nil:
-	case name == s.Path && t.mayDestroy(s, found):
-		s.Old = found.version
+	case found == nil, name == s.Path && t.mayDestroy(s, found):
 	case found.isFile() && t.hasContents(ctx, t, i, found):
 		if !t.Exact {
-			s.Stays = true
 			s.Installed = name == s.Path
 			s.New = found.version
 			return nil
 		}
-		s.twin = found.version
-	default:
+	case found.isDir():
 		return cmp.Or(t.moveToConflict(ctx, found, name), errRaced)
+	default:
+		if err := t.linkToConflict(ctx, found); err != nil {
+			return err
+		}
 	}
 
 	err = t.install(ctx, t, i, name, found)
 	s.Installed = err == nil && name == s.Path
 	return err
+}
+
+// linkToConflict gives an edited file a conflict name beside its own, or a copy where there are no hard links.
+func (t *txn) linkToConflict(ctx context.Context, found *entry) error {
+	// To a process that has been fenced, the files of its successor look like edits.
+	if err := t.checkHeld(ctx); err != nil {
+		return err
+	}
+
+	// The name depends on the version, so a repeated step finds its own work, and a second edit gets another name.
+	aside := &duplication{from: found, to: t.dest.nameConflict(found.Path, t.item.id+found.version)}
+	earlier, err := t.stat(ctx, aside.to)
+	if err == nil && earlier == nil {
+		err = t.duplicate(ctx, t, []*duplication{aside})
+	}
+	if err != nil {
+		return err
+	}
+
+	// Another user's private file can be neither linked nor copied.
+	if earlier == nil && aside.version == None {
+		return cmp.Or(ignoreMissing(t.moveToConflict(ctx, found, found.Path)), errRaced)
+	}
+
+	t.addConflict(found.Path, aside.to)
+	return checkUnchanged(ctx, t, found.Path, found)
 }
 
 // checkUnchanged repeats a step's look at a path, after a copy that may have taken long.
@@ -278,7 +339,7 @@ func checkUnchanged(ctx context.Context, t *txn, name string, found *entry) erro
 }
 
 func (t *txn) mayDestroy(s *step, found *entry) bool {
-	return found.isFile() && (found.version == s.Old || s.Any && !t.recovering)
+	return found.isFile() && (found.version == s.Old || found.version == s.Patched || s.Any && !t.recovering)
 }
 
 // removeNames removes either the files and directories that are in the way of new ones, or the others.
@@ -337,7 +398,6 @@ func (t *txn) removeFile(ctx context.Context, i int) error {
 		// A directory is the owner's, or has been installed before an interruption.
 		return err
 	case t.mayDestroy(s, found):
-		s.Old = found.version
 		return t.remove(ctx, t, i, found)
 	case t.Exact:
 		return t.moveToConflict(ctx, found, s.Path)
@@ -391,11 +451,11 @@ func (t *txn) addConflict(name, savedAs string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	if t.dirs[name] != nil {
-		if slices.Contains(t.conflicts, Conflict{Path: name, SavedAs: savedAs}) {
-			return
-		}
+	if slices.Contains(t.conflicts, Conflict{Path: name, SavedAs: savedAs}) {
+		return
+	}
 
+	if t.dirs[name] != nil {
 		// Earlier conflicts in a directory move with it.
 		for i, c := range t.conflicts {
 			if rest, ok := strings.CutPrefix(c.SavedAs, name+"/"); ok {

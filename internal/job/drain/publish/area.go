@@ -1,6 +1,7 @@
 package publish
 
 import (
+	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -18,9 +19,8 @@ import (
 type item struct {
 	role   string
 	job    jobID
-	id     string // of a lock file or transaction, ascending in time; of survivors, the name of their directory
-	keep   string // of a transaction
-	holder string // of a transaction: the id of a lock file, holderKept or holderNone
+	id     string // of a lock file or transaction, ascending in time; otherwise see Kept.ID
+	holder string // of a transaction: the id of a lock file, or holderNone
 
 	foreign bool // it belongs to another user
 }
@@ -31,8 +31,8 @@ const (
 	roleAnnouncement = "announce"
 	roleTransaction  = "tx"
 	roleSurvivors    = "partial"
+	roleSet          = "set"
 
-	holderKept = "kept" // the transaction is complete, and part of a set
 	holderNone = "none" // what is left of the transaction is garbage
 )
 
@@ -43,12 +43,31 @@ Before you delete it, run: benchfs drain recover PARENT-DIRECTORY
 var (
 	keepPattern = regexp.MustCompile(`^[\w-]{0,64}$`)
 	itemPattern = regexp.MustCompile(
-		`^(lock|stage|announce|tx|partial)\.([\w-]+)(?:\.([\w-]+)(?:\.([\w-]*)\.([\w-]+))?)?$`)
+		`^(lock|stage|announce|tx|partial|set)\.([\w-]+)(?:\.([\w-]+)(?:\.([\w-]+))?)?$`)
 )
 
 // errCopiedArea means that a transaction has the layout of the other kind of destination.
 var errCopiedArea = errors.New(store.WorkDir + " has been copied between S3 and a directory; " +
 	"run 'benchfs drain recover' on the original, and copy that without " + store.WorkDir)
+
+// checkCopied returns errCopiedArea if the directory of such a transaction shows that its commit is unfinished.
+func checkCopied(ctx context.Context, b backend, it item) error {
+	isPending, err := isPendingIn(ctx, b, it.path())
+	if isPending {
+		return errCopiedArea
+	}
+	return err
+}
+
+// isPendingIn reports whether the directory of a transaction has a record whose steps are not all done.
+func isPendingIn(ctx context.Context, b backend, dir string) (bool, error) {
+	recorded, err := b.stat(ctx, dir+"/"+recordFile)
+	if recorded == nil {
+		return false, err
+	}
+	done, err := b.stat(ctx, dir+"/"+doneFile)
+	return err == nil && done == nil, err
+}
 
 func parseItem(name string) (item, bool) {
 	m := itemPattern.FindStringSubmatch(name)
@@ -56,14 +75,29 @@ func parseItem(name string) (item, bool) {
 		return item{}, false
 	}
 
-	it := item{role: m[1], job: jobID(m[2]), id: m[3], keep: m[4], holder: m[5]}
+	it := item{role: m[1], job: jobID(m[2]), id: m[3], holder: m[4]}
 	return it, (it.role == roleTransaction) == (it.holder != "")
 }
 
 // path is relative to the top of the destination.
 func (it item) path() string {
-	name := strings.Join([]string{it.role, string(it.job), it.id, it.keep, it.holder}, ".")
+	name := strings.Join([]string{it.role, string(it.job), it.id, it.holder}, ".")
 	return store.WorkDir + "/" + strings.TrimRight(name, ".")
+}
+
+// setPrefix starts the path of the directory of a set.
+const setPrefix = store.WorkDir + "/previous."
+
+// dir returns the directory with the item's files. For a set and for survivors, the item itself is a small file that
+// outlasts them, since some S3 servers continue to list a prefix that has been emptied.
+func (it item) dir() string {
+	switch it.role {
+	case roleSet:
+		return setPrefix + it.id + "." + string(it.job)
+	case roleSurvivors:
+		return it.id
+	}
+	return it.path()
 }
 
 func (it item) heldBy(holder string) item {
@@ -73,7 +107,7 @@ func (it item) heldBy(holder string) item {
 
 // isOpen reports whether it is a transaction that has been neither finished nor aborted.
 func (it item) isOpen() bool {
-	return it.role == roleTransaction && it.holder != holderKept && it.holder != holderNone
+	return it.role == roleTransaction && it.holder != holderNone
 }
 
 func compareItems(a, b item) int { return strings.Compare(a.id, b.id) }
@@ -108,6 +142,8 @@ func newJobID(o Options) jobID {
 }
 
 func (j jobID) isDrain() bool { return strings.HasPrefix(string(j), "drain-") }
+
+func (j jobID) isStageOut() bool { return strings.HasPrefix(string(j), "out-") }
 
 // excludes reports whether two jobs cannot use a destination at the same time.
 func (j jobID) excludes(other jobID) bool { return j == other || j.isDrain() && other.isDrain() }

@@ -44,10 +44,12 @@ func TestTasksOfAnArrayKeepEachOthersSets(t *testing.T) {
 func TestSetsOfKilledDrainsExpire(t *testing.T) {
 	s := newSite(t, local)
 	for i := range maxSets + 1 {
-		s.drain(fmt.Sprint(i)).publish(parseModel(fmt.Sprint(i, "=x")), fmt.Sprint(i))
+		j := s.drain(fmt.Sprint(i))
+		j.versions["a"] = Any
+		j.publish(parseModel(fmt.Sprint("a=", i)), fmt.Sprint(i))
 	}
 
-	if sets := s.drain("next").Recovery().Kept; len(sets) != maxSets {
+	if sets := s.drain("next").Recovery().Kept; len(sets) != 2 {
 		t.Errorf("the sets are %v", sets)
 	}
 }
@@ -58,7 +60,7 @@ func TestGrowthBeyondQuotaChangesNothing(t *testing.T) {
 	j.publish(parseModel("log="+filler), "")
 
 	j.setHook(func(op operation) error {
-		if op.call == "write" && (strings.Contains(op.path, baseKind) || strings.Contains(op.path, reserveFile)) {
+		if op.call == "write" && (op.path == "log" || strings.Contains(op.path, reserveFile)) {
 			return unix.EDQUOT
 		}
 		return nil
@@ -127,8 +129,12 @@ func TestAreaAdmitsTheUsersOfTheTop(t *testing.T) {
 
 func TestAreaFromS3IsRecognized(t *testing.T) {
 	s := newSite(t, local)
-	kept := item{role: roleTransaction, job: "drain-1", id: "2", keep: "set", holder: holderKept}
-	must(t, os.MkdirAll(s.join(new(bucket).locate(kept)), 0o755), s.write(kept.path(), formatLine, false))
+	copied := item{role: roleTransaction, job: "drain-1", id: "2", holder: "3"}
+	must(t, os.MkdirAll(s.join(copied.heldBy(dataSuffix).path()), 0o755), s.write(copied.path(), formatLine, false))
+
+	// Only an unfinished commit is a reason to refuse it.
+	s.drain("job")
+	must(t, s.write(copied.heldBy(dataSuffix).path()+"/"+recordFile, "x", false))
 
 	_, err := s.openAs(&actor{}, Options{Exclusive: true})
 	expectError(t, err, errCopiedArea)

@@ -3,8 +3,9 @@ package publish
 import (
 	"context"
 	"errors"
-	"sync"
-	"sync/atomic"
+	"io"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/job/store"
 )
@@ -20,11 +21,21 @@ type backend interface {
 	statDir(ctx context.Context, name string) (*entry, error)
 	// list returns nothing if the directory is missing.
 	list(ctx context.Context, dir string) ([]store.Entry, error)
-	// duplicate gives a path in the staging directory the contents of a regular file.
-	duplicate(ctx context.Context, from *entry, to string) error
+	// openRange reads length bytes of a regular file, from off on.
+	openRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error)
+	// duplicate gives files second names or copies, durably. t is nil if those are in the staging directory.
+	duplicate(ctx context.Context, t *txn, files []*duplication) error
 	checkName(name string) error
 	patchAlignment(size int64) int64
 	close()
+}
+
+// duplication is a file to be linked or copied.
+type duplication struct {
+	from     *entry
+	to       string
+	mustCopy bool   // a change in place of the original must not reach it
+	version  string // of the result; it stays None if the original has changed or cannot be read
 }
 
 // workArea stores the state of the protocol. It is not an error to read or remove what is missing.
@@ -61,8 +72,6 @@ type stepper interface {
 	// prepare fills the slots durably, and completes the record.
 	prepare(ctx context.Context, t *txn, p *plan) error
 
-	// start makes directories writable, and applies the patches.
-	start(ctx context.Context, t *txn) error
 	// makeDir reports whether the new directory has come with all its contents.
 	makeDir(ctx context.Context, t *txn, d *dirStep, name string) (whole bool, err error)
 	// isInstalled reports whether step i has already installed its file.
@@ -75,8 +84,6 @@ type stepper interface {
 	removeDir(ctx context.Context, t *txn, name string) error
 	// move gives a file or directory of the owner a name that must be unused.
 	move(ctx context.Context, t *txn, found *entry, to string) error
-	// settle deals with what the steps have left over, before the transaction's directory is deleted or trimmed.
-	settle(ctx context.Context, t *txn) error
 	// finishDir sets the attributes of a directory, and makes its entries durable.
 	finishDir(ctx context.Context, t *txn, d *dirStep, name string) error
 	// countOrdered returns how many names are worth installing one at a time, for the sake of their order.
@@ -103,7 +110,9 @@ type inodeID struct{ dev, ino uint64 }
 
 func (e *entry) id() inodeID { return inodeID{e.Inode.Dev, uint64(e.Inode.Ino)} }
 
-func (e *entry) isSameFile(other *entry) bool { return other != nil && e.id() == other.id() }
+func (e *entry) isSameFile(other *entry) bool {
+	return other != nil && e.Inode.Ino != 0 && e.id() == other.id()
+}
 
 func (e *entry) isDir() bool { return e != nil && e.Mode.IsDir() }
 
@@ -122,30 +131,18 @@ var parallelism = 32
 // forEach calls f for 0 to n-1 in parallel, until one fails. It does not cancel the calls in progress, since a
 // canceled request could take effect after forEach has returned.
 func forEach(ctx context.Context, n int, f func(i int) error) error {
-	var next atomic.Int64
-	var first atomic.Pointer[error]
-	var workers sync.WaitGroup
-
-	work := func() {
-		for i := next.Add(1) - 1; i < int64(n) && first.Load() == nil; i = next.Add(1) - 1 {
-			err := ctx.Err()
-			if err == nil {
-				err = f(int(i))
+	group, running := errgroup.WithContext(ctx)
+	group.SetLimit(parallelism)
+	for i := 0; i < n && running.Err() == nil; i++ {
+		group.Go(func() error {
+			if running.Err() != nil {
+				return nil // Go has waited for the call that failed
 			}
-			if err != nil {
-				first.CompareAndSwap(nil, &err)
-			}
-		}
+			return f(i)
+		})
 	}
-
-	for range min(n, parallelism) - 1 {
-		workers.Go(work)
+	if err := group.Wait(); err != nil {
+		return err
 	}
-	work()
-	workers.Wait()
-
-	if err := first.Load(); err != nil {
-		return *err
-	}
-	return nil
+	return ctx.Err()
 }

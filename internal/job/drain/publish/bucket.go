@@ -165,7 +165,7 @@ const dataSuffix = "data"
 
 func (b *bucket) locate(it item) string {
 	if it.role != roleTransaction {
-		return it.path()
+		return it.dir()
 	}
 	return it.heldBy(dataSuffix).path()
 }
@@ -183,12 +183,8 @@ func (b *bucket) listItems(ctx context.Context) ([]item, error) {
 
 		if it.isOpen() && it.holder != dataSuffix && e.Mode.IsDir() {
 			// MinIO has listed a token as a prefix while other jobs were committing. Only a copy has objects below it.
-			below, err := b.listBelow(ctx, it.path()+"/", 1)
-			if err != nil {
+			if err := checkCopied(ctx, b, it); err != nil {
 				return nil, err
-			}
-			if len(below) > 0 {
-				return nil, errCopiedArea
 			}
 			continue
 		}
@@ -240,7 +236,7 @@ func (b *bucket) has(ctx context.Context, it item) (bool, error) {
 }
 
 func (b *bucket) create(ctx context.Context, it item) error {
-	if it.role == roleStaging {
+	if it.role == roleStaging || it.role == roleSet {
 		return nil
 	}
 	return b.write(ctx, it.path(), []byte(formatLine))
@@ -299,7 +295,7 @@ func (b *bucket) destroy(ctx context.Context, it item) error {
 		for _, u := range list.Uploads {
 			_ = b.store.Client().AbortMultipartUpload(ctx, b.store.Name(), u.Key, u.UploadID)
 		}
-	} else {
+	} else if it.role == roleTransaction {
 		// The greatest token goes last, or an older one would open the transaction again.
 		tokens, err := b.listTokens(ctx, it)
 		if err != nil {
@@ -329,6 +325,16 @@ func (b *bucket) destroy(ctx context.Context, it item) error {
 
 func (b *bucket) get(ctx context.Context, name string) (io.ReadCloser, error) {
 	body, _, _, err := b.store.Client().GetObject(ctx, b.store.Name(), b.store.Key(name), minio.GetObjectOptions{})
+	return body, err
+}
+
+func (b *bucket) openRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
+	var options minio.GetObjectOptions
+	if err := options.SetRange(off, off+length-1); err != nil {
+		return nil, err
+	}
+
+	body, _, _, err := b.store.Client().GetObject(ctx, b.store.Name(), b.store.Key(name), options)
 	return body, err
 }
 

@@ -202,6 +202,22 @@ func (b *bucket) copy(ctx context.Context, t *txn, o *object, to string) error {
 	return err
 }
 
+func (b *bucket) duplicate(ctx context.Context, t *txn, files []*duplication) error {
+	return forEach(ctx, len(files), func(i int) error {
+		c := files[i]
+		o := b.planObject(c.from, nil, c.from.Size)
+		err := b.startUpload(ctx, t, o, c.to)
+		if err == nil {
+			c.version, err = b.complete(ctx, o, c.to)
+		}
+
+		if hasSourceChanged(err) {
+			return nil
+		}
+		return err
+	})
+}
+
 func (b *bucket) abortUploads(ctx context.Context, t *txn) error {
 	notes, err := b.listBelow(ctx, t.join(uploadKind), 0)
 	if err != nil || len(notes) == 0 {

@@ -28,13 +28,9 @@ func (b *bucket) enterDirs(context.Context, *txn, []dirStep) error { return nil 
 
 func (b *bucket) leaveDirs(context.Context, *txn) error { return nil }
 
-func (b *bucket) start(context.Context, *txn) error { return nil }
-
 func (b *bucket) makeDir(context.Context, *txn, *dirStep, string) (bool, error) { return false, nil }
 
 func (b *bucket) rollBack(ctx context.Context, t *txn) error { return b.abortUploads(ctx, t) }
-
-func (b *bucket) settle(ctx context.Context, t *txn) error { return b.abortUploads(ctx, t) }
 
 func (b *bucket) prepare(ctx context.Context, t *txn, p *plan) error {
 	removes := slices.ContainsFunc(t.Steps, func(s step) bool { return s.Remove })
@@ -52,33 +48,13 @@ func (b *bucket) prepare(ctx context.Context, t *txn, p *plan) error {
 		}
 	}
 
-	err := forEach(ctx, len(p.sources), func(i int) error {
+	return forEach(ctx, len(p.sources), func(i int) error {
 		s := p.sources[i]
 		err := b.prepareFile(ctx, t, s)
 		if s.from != "" && hasSourceChanged(err) {
 			p.addStale(s.from)
 			return nil
 		}
-		return err
-	})
-	if err != nil {
-		return err
-	}
-
-	// S3 cannot move an object away, so what an undo needs is copied. That may take long, and so precedes the record.
-	return forEach(ctx, len(t.Steps), func(i int) error {
-		s := &t.Steps[i]
-		old := p.found[i]
-		if !s.Keep || !old.hasVersion(s.Old) {
-			return nil
-		}
-
-		err := b.copy(ctx, t, b.planObject(old, nil, old.Size), t.joinIndexed(oldKind, i))
-		if hasSourceChanged(err) {
-			return nil // the step will find a conflict
-		}
-
-		s.Kept = s.Old
 		return err
 	})
 }
@@ -89,7 +65,10 @@ func (b *bucket) prepareFile(ctx context.Context, t *txn, s *source) error {
 		return err
 	}
 
-	if !s.verbatim {
+	if s.old != nil {
+		o.Header = map[string]string{}
+		maps.Copy(o.Header, s.old.Header)
+	} else {
 		e := store.Entry{Mode: s.Mode, Mtime: s.Mtime}
 		if len(s.steps) > 1 {
 			e.LinkGroup = t.stamp(s.steps[0])
@@ -119,13 +98,23 @@ func (b *bucket) prepareFile(ctx context.Context, t *txn, s *source) error {
 // lifecycle rule may abort it before a recovery.
 func (b *bucket) secureContents(ctx context.Context, t *txn, s *source) (*object, error) {
 	slot := &entry{Entry: store.Entry{Path: t.joinIndexed(newKind, s.steps[0]), Size: s.Size}}
-	if s.origin == nil {
+
+	// An undo takes back an append. A short range cannot be copied on the server; see chooseRange.
+	isShortPrefix := s.old != nil && s.origin.Size > s.Size && s.Size < minAlignment
+	if isShortPrefix && s.Size > 0 {
+		s.data = make([]byte, s.Size)
+		if err := readAt(ctx, b, s.from, s.data, 0); err != nil {
+			return nil, err
+		}
+	}
+
+	if s.origin == nil || isShortPrefix {
 		slot.Size = int64(len(s.data))
 		return b.planObject(slot, nil, slot.Size), b.write(ctx, slot.Path, s.data)
 	}
 
 	if isInArea(s.from) {
-		return b.planObject(s.origin, nil, s.origin.Size), nil
+		return b.planObject(s.origin, nil, s.Size), nil
 	}
 
 	// A part of a small base cannot be copied; see chooseRange.

@@ -10,6 +10,7 @@ import (
 	"path"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 
 	"golang.org/x/sys/unix"
@@ -31,7 +32,8 @@ type trial struct {
 	operations int
 	fired      operation
 
-	isEditConcurrent bool // the owner has written while the job was changing names outside the work area
+	edited           map[string]string // the path of each word
+	isEditConcurrent bool              // the owner has written while the job was changing names outside the work area
 }
 
 // arm schedules the trial's event.
@@ -55,6 +57,7 @@ func (c *trial) arm(a *actor, event func(operation) error) {
 func (c *trial) start() *job {
 	j := c.site.drain("first")
 	j.publish(c.states[0], "")
+	c.site.watch(c.states[:2]...)
 	return j
 }
 
@@ -139,9 +142,9 @@ func TestEachOperation(t *testing.T) {
 	defer func(old int) { parallelism = old }(parallelism)
 	parallelism = 1
 
-	before := parseModel("large=" + filler + " a=1 gone/f=2")
-	after := parseModel("a=3 large=new" + filler + " new/f=4")
-	later := parseModel("large=later" + filler)
+	before := parseModel("large=" + filler + " a=1 gone/f=2 log=1")
+	after := parseModel("a=3 large=new" + filler + " new/f=4 log=123")
+	later := parseModel("large=later" + filler + " log=1235")
 
 	runs := map[string]func(*trial){"crash": crashCommit, "edit": editConcurrently, "rival": pauseForRival}
 	for name, run := range runs {
@@ -183,13 +186,13 @@ func (c *trial) conclude(allowed ...model) {
 	state := allowed[c.site.expect(allowed...)]
 
 	if len(j.Recovery().Kept) > 0 && c.random.IntN(2) == 0 {
-		_, err := j.Undo(j.ctx, "set")
-		must(c, err)
+		j = c.site.undo("set")
 		state = c.states[0]
 		c.site.expect(state)
 	}
 
 	j.restore(state)
+	c.site.watch(state, c.states[3])
 	j.publish(c.states[3], "")
 	j.end()
 	c.site.expect(c.states[3])
@@ -237,6 +240,7 @@ func crashRecovery(c *trial) {
 
 func crashUndo(c *trial) {
 	j := c.start()
+	c.site.watch(c.states...)
 	j.publish(c.states[1], "set")
 	j.publish(c.states[2], "set")
 
@@ -267,7 +271,14 @@ func crashUndo(c *trial) {
 
 func failOperation(c *trial) {
 	j := c.start()
+	c.site.watch(c.states...)
 	ctx := j.ctx
+	undone := c.states[0]
+	j.warn = func(line string) {
+		if strings.Contains(line, "old versions") {
+			undone = c.states[1] // the set starts again with the next commit
+		}
+	}
 
 	var cancel context.CancelFunc
 	j.ctx, cancel = context.WithCancel(ctx)
@@ -300,10 +311,9 @@ func failOperation(c *trial) {
 	j.publish(c.states[2], "set")
 	c.site.expect(c.states[2])
 
-	result, err := j.Undo(ctx, "set")
-	must(c, err)
-	j.advance(c.states[0], result)
-	c.site.expect(c.states[0])
+	j = c.site.undo("set")
+	c.site.expect(undone)
+	j.restore(undone)
 
 	j.publish(c.states[3], "")
 	j.end()
@@ -314,6 +324,7 @@ func failOperation(c *trial) {
 func (c *trial) edit() (words []string) {
 	now := c.site.read()
 	var edited []string
+	c.edited = map[string]string{}
 
 	for i := range 4 {
 		name := pick(c.random, append(pick(c.random, c.states[:2]...).listPaths(), "large")...)
@@ -333,6 +344,7 @@ func (c *trial) edit() (words []string) {
 		if !store.IsDenied(err) {
 			must(c, err)
 			c.Logf("%s is in %.60q (appended: %v)", word, name, appends)
+			c.edited[word] = name
 			words = append(words, word)
 		}
 	}
@@ -391,11 +403,25 @@ func (c *trial) expectEdits(words []string, want model, conflicts []Conflict) {
 	}
 }
 
+// isUnderWay reports whether op is part of the step or the patch that changes a path.
+func isUnderWay(t *txn, op operation, name string) bool {
+	i, hasStep := t.steps[name]
+	isLinked := hasStep && t.Steps[i].Patched != None && isInArea(op.path)
+	return isLinked || op.path == name || op.to == name
+}
+
 func editConcurrently(c *trial) {
 	j := c.start()
 	var words []string
 	c.arm(j.actor, func(op operation) error {
 		words = c.edit()
+
+		// A step looks at its path and then acts. The contract does not cover an edit in between, or during a patch.
+		if j.isPending() {
+			words = slices.DeleteFunc(words, func(word string) bool {
+				return isUnderWay(j.current, op, c.edited[word])
+			})
+		}
 		c.isEditConcurrent = !isInArea(op.path)
 		return nil
 	})
@@ -405,6 +431,7 @@ func editConcurrently(c *trial) {
 	c.expectEdits(words, c.states[1], result.Conflicts)
 
 	// The job must not have taken an edit for its own work.
+	c.site.lasting = nil
 	j.publish(model{".": c.states[0]["."]}, "")
 	j.end()
 	c.expectEdits(words, nil, nil)
@@ -431,6 +458,7 @@ func editAfterCrash(c *trial) {
 // pauseForRival lets another job or a successor do all its work while the first is about to make an operation.
 func pauseForRival(c *trial) {
 	j := c.start()
+	c.site.watch(c.states...)
 	var rival *job
 	c.arm(j.actor, func(operation) error {
 		name := pick(c.random, "first", "second")
@@ -453,12 +481,14 @@ func pauseForRival(c *trial) {
 	}
 	must(c, j.Close(j.ctx, false), rival.CheckOwner(rival.ctx))
 
-	// The one operation that was under way cannot be fenced unless it passes through the work area.
+	// In S3, the one request that was under way is fenced only by a condition on its object.
 	op := c.fired
 	switch {
-	case isInArea(op.path) || isInArea(op.to) || op.call == "sync":
+	case op.call == "write" && c.site.kind != s3:
+		c.expectEdits(nil, rival.state, nil) // it repeats the same bytes, but changes the mtime
+	case c.site.kind != s3 || isInArea(op.path):
 		c.site.expect(rival.state)
-	case c.site.kind != projects && op.call != "DELETE":
+	case op.call != "DELETE":
 		files := model{}
 		for name, n := range rival.state {
 			if !n.mode.IsDir() {

@@ -29,6 +29,7 @@ type txn struct {
 	record
 	dest *Dest
 	item item
+	tree *tree // the back end, unless that is S3
 
 	recovering bool // another process has prepared it
 	resumed    bool // an attempt to apply it has failed
@@ -41,6 +42,16 @@ type txn struct {
 
 	mu        sync.Mutex
 	conflicts []Conflict
+}
+
+func newTxn(d *Dest, it item) *txn {
+	t := &txn{backend: d.backend, dest: d, item: it}
+	if tr, ok := d.backend.(*tree); ok {
+		t.tree = new(*tr)
+		t.tree.fence = formatFence(it, d.location)
+		t.backend = t.tree
+	}
+	return t
 }
 
 func (t *txn) index() {
@@ -68,7 +79,7 @@ func formatIndexed(kind string, i int) string { return kind + "-" + strconv.Itoa
 // Kinds of files that belong to a step.
 const (
 	newKind = "new" // the slot
-	oldKind = "old" // what the step replaces or removes
+	oldKind = "old" // what the step removes
 )
 
 // checkHeld returns ErrSuperseded if another process has taken the transaction.
@@ -160,7 +171,7 @@ type PendingError struct {
 }
 
 func (e *PendingError) Error() string {
-	return e.err.Error() + " (publishing is unfinished; 'benchfs drain recover' completes it)"
+	return e.err.Error() + " (publishing is unfinished)"
 }
 
 // Unwrap returns the cause.
@@ -190,13 +201,8 @@ func (d *Dest) begin(ctx context.Context, p *plan) (*txn, error) {
 		return nil, err
 	}
 
-	if d.history.set != p.keep {
-		d.history = newHistory(p.keep)
-	}
-
-	t := &txn{backend: d.backend, record: p.record, dest: d}
-	t.item = item{role: roleTransaction, job: p.job, id: d.newID(), keep: p.keep, holder: d.lockFile.id}
-	t.Follows = d.history.last
+	t := newTxn(d, item{role: roleTransaction, job: p.job, id: d.newID(), holder: d.lockFile.id})
+	t.record = p.record
 	t.index()
 	return t, nil
 }
@@ -272,6 +278,14 @@ func (t *txn) fill(ctx context.Context, p *plan) error {
 		return err
 	}
 
+	// S3 changes nothing in place, so there a difference matters only for what has to be kept.
+	if t.tree != nil || t.Keep != "" {
+		err := forEach(ctx, len(p.sources), func(i int) error { return t.findDelta(ctx, p, p.sources[i]) })
+		if err != nil {
+			return err
+		}
+	}
+
 	if err := t.prepare(ctx, t, p); err != nil {
 		return err
 	}
@@ -310,7 +324,12 @@ func (g group) publish(ctx context.Context) ([]Result, error) {
 
 	var errs []error
 	for _, t := range g {
-		if err := t.apply(ctx); err != nil {
+		err := t.apply(ctx)
+		for t.mayMakeRoom(err) && t.dest.MakeRoom(ctx, 1) {
+			t.resumed = true
+			err = t.apply(ctx)
+		}
+		if err != nil {
 			t.resumed = true
 			errs = append(errs, t.explain(ctx, err))
 		}
@@ -351,23 +370,14 @@ func (t *txn) finish(ctx context.Context) error {
 		return err
 	}
 
-	if t.item.keep == "" {
-		return t.release(ctx, holderNone)
-	}
-
-	if err := t.release(ctx, holderKept); err != nil {
-		return err
-	}
-	if !t.recovering {
-		t.dest.history.add(t.item.id, t.locate(t.item), &t.record, nil)
-	}
-	return nil
+	return t.release(ctx)
 }
 
 func (t *txn) updateArea(ctx context.Context) error {
 	job := t.item.job
 	if t.Survivors != "" {
-		if err := save(ctx, t.backend, item{role: roleSurvivors, job: job, id: t.Survivors}.path(), true); err != nil {
+		note := survivorsNote{ID: t.item.id, Bytes: t.SurvivingBytes}
+		if err := save(ctx, t.backend, item{role: roleSurvivors, job: job, id: t.Survivors}.path(), note); err != nil {
 			return err
 		}
 	}
@@ -381,58 +391,25 @@ func (t *txn) updateArea(ctx context.Context) error {
 		}
 	}
 
-	if err := discardStaged(ctx, t.backend, job, t.Consumed); err != nil || t.item.keep == "" {
-		return err
-	}
-	return t.trim(ctx)
-}
-
-// trim deletes those files of a transaction that neither a recovery nor an undo needs.
-func (t *txn) trim(ctx context.Context) error {
-	needed := map[string]bool{recordFile: true, decidedFile: true, doneFile: true}
-	for i, s := range t.Steps {
-		if s.Kept != None {
-			needed[formatIndexed(oldKind, i)] = true
-		}
-	}
-	for k, p := range t.Patches {
-		needed[formatIndexed(reverseKind, k)] = p.Keep
-	}
-
-	entries, err := t.list(ctx, t.locate(t.item))
-	if err != nil {
-		return err
-	}
-
-	var names []string
-	for _, e := range entries {
-		if !needed[e.Name()] {
-			names = append(names, e.Path)
-		}
-	}
-
-	_ = t.discard(ctx, names...) // see release
-	return nil
+	return discardStaged(ctx, t.backend, job, t.Consumed)
 }
 
 // release ends the transaction. It is renamed before it is emptied, so that no recovery finds a part of it.
-func (t *txn) release(ctx context.Context, holder string) error {
-	err := t.handOver(ctx, t.item, holder)
+func (t *txn) release(ctx context.Context) error {
+	err := t.handOver(ctx, t.item, holderNone)
 	if errors.Is(err, ErrSuperseded) && t.releasing {
 		// The earlier attempt may have taken effect although it reported an error.
-		err = checkItem(ctx, t.backend, t.item.heldBy(holder))
+		err = checkItem(ctx, t.backend, t.item.heldBy(holderNone))
 	}
 	if err != nil {
 		t.releasing = t.releasing || !errors.Is(err, ErrSuperseded)
 		return err
 	}
 
-	t.item.holder = holder
+	t.item.holder = holderNone
 	t.dest.current = nil
 
-	if holder == holderNone {
-		_ = t.destroy(ctx, t.item) // NFS cannot delete a file that a reader has open; Close tries again
-	}
+	_ = t.destroy(ctx, t.item) // NFS cannot delete a file that a reader has open; Close tries again
 	return nil
 }
 
@@ -457,7 +434,7 @@ func (t *txn) abort(ctx context.Context) error {
 		return err
 	}
 
-	return t.release(ctx, holderNone)
+	return t.release(ctx)
 }
 
 func (t *txn) makeResult() Result {
@@ -466,16 +443,6 @@ func (t *txn) makeResult() Result {
 		if s.Installed {
 			r.Versions[s.Path] = s.New
 		}
-		r.Kept = r.Kept || s.Kept != None
-	}
-
-	for _, p := range t.Patches {
-		r.Kept = r.Kept || p.Applied && t.Steps[p.From].Keep
-	}
-
-	// In a plain stage-out, the owner's file has never lost its name.
-	if t.Exact && t.item.keep != "" {
-		r.Kept = r.Kept || slices.ContainsFunc(t.conflicts, func(c Conflict) bool { return c.SavedAs != "" })
 	}
 	return r
 }

@@ -47,8 +47,7 @@ type Dest struct {
 
 	recovery  Recovery
 	announced bool
-	current   *txn     // begun and not released, or nil
-	history   *history // of what d has added to the latest set
+	current   *txn // begun and not released, or nil
 }
 
 // Open locks a destination, which it creates if necessary, and recovers the work of those that it fences. It waits for
@@ -60,8 +59,19 @@ func Open(ctx context.Context, location store.Location, o Options) (*Dest, error
 	}
 
 	d.peers = o.Peers
-	d.warn = o.Warn
-	if err := d.open(ctx, o); err != nil {
+	if o.Warn != nil {
+		d.warn = o.Warn
+	}
+
+	err = d.open(ctx, o)
+	for store.IsFull(err) && !d.isPending() {
+		d.lockFile.id = "" // there may have been no room even for that
+		if !d.MakeRoom(ctx, 1) {
+			break
+		}
+		err = d.open(ctx, o)
+	}
+	if err != nil {
 		d.closeBackends()
 		return nil, d.wrap(err)
 	}
@@ -69,7 +79,7 @@ func Open(ctx context.Context, location store.Location, o Options) (*Dest, error
 }
 
 func newDest(ctx context.Context, l store.Location, open func(store.Location) (store.Store, error)) (*Dest, error) {
-	d := &Dest{location: l, history: newHistory("")}
+	d := &Dest{location: l, warn: func(string) {}}
 	s, err := open(l)
 	if err != nil {
 		return nil, d.wrap(err)
@@ -145,17 +155,12 @@ func (d *Dest) open(ctx context.Context, o Options) error {
 		return err
 	}
 
-	// Each of the remaining steps lists the work area, and the job's command waits for that.
-	if err := d.survey(ctx); err != nil || len(d.recovery.Kept) == 0 {
+	// A drain that is killed may leave a whole checkpoint behind, and never gets to expire any.
+	err = d.survey(ctx)
+	if err != nil || !o.Exclusive || len(d.recovery.Kept) < 2 && len(d.recovery.Survivors) <= maxSurvivors {
 		return err
 	}
-
-	// A drain that is killed may leave a set with a whole checkpoint, and never gets to expire any.
-	if o.Exclusive {
-		_ = d.Expire(ctx, false) // sets that stay take only space
-	}
-
-	d.pinPatched(ctx)
+	_ = d.Expire(ctx, false) // what stays takes only space
 	return d.survey(ctx)
 }
 
@@ -197,6 +202,9 @@ func (d *Dest) listItems(ctx context.Context) ([]item, error) {
 func (d *Dest) wrap(err error) error {
 	if err == nil {
 		return nil
+	}
+	if store.IsFull(err) {
+		err = &FullError{error: err, Dest: d}
 	}
 	return fmt.Errorf("%s: %w", d.location, err)
 }

@@ -4,18 +4,17 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"slices"
 	"strings"
 	"testing"
 )
 
 // The owner writes to each file that a commit replaces, patches or removes, before each operation. The job either
 // continues, or is killed after that operation.
-func TestNoEditIsLost(t *testing.T) {
+func TestNoticedEditsAreKept(t *testing.T) {
 	defer func(old int) { parallelism = old }(parallelism)
 	parallelism = 1
 
-	for _, k := range []kind{local, network, projects} {
+	for _, k := range []kind{local, linkless, projects} {
 		for _, edit := range []string{"replace", "overwrite", "replace-and-kill"} {
 			for point, more := 0, true; more; point++ {
 				more = false
@@ -29,11 +28,11 @@ func TestNoEditIsLost(t *testing.T) {
 func editAll(t *testing.T, k kind, edit string, point int) bool {
 	before := parseModel("d/large=" + filler + " d/a=1 d/gone=2")
 	after := parseModel("d/a=3 d/large=new" + filler)
-	c := &trial{T: t, site: newSite(t, k), states: []model{before}}
+	c := &trial{T: t, site: newSite(t, k), states: []model{before, after}}
 	j := c.start()
 
 	var words []string
-	j.setHook(func(operation) error {
+	j.setHook(func(op operation) error {
 		if !j.isPending() || j.current.applied {
 			return nil
 		}
@@ -47,6 +46,9 @@ func editAll(t *testing.T, k kind, edit string, point int) bool {
 		}
 
 		for _, name := range []string{"d/large", "d/a", "d/gone"} {
+			if isUnderWay(j.current, op, name) {
+				continue
+			}
 			if edit != "overwrite" {
 				must(t, ignoreMissing(os.Remove(c.site.join(name))))
 			}
@@ -68,6 +70,7 @@ func editAll(t *testing.T, k kind, edit string, point int) bool {
 		c.expectEdits(words, after, nil)
 
 		// The job must not have taken an edit for its own work.
+		c.site.lasting = nil
 		j.publish(parseModel("d/other=4"), "")
 		c.expectEdits(words, nil, nil)
 	}
@@ -78,21 +81,6 @@ func editAll(t *testing.T, k kind, edit string, point int) bool {
 		}
 	}
 	return len(words) > 0
-}
-
-func TestUndoLeavesEditedPatchedFile(t *testing.T) {
-	s := newSite(t, local)
-	j := s.drain("job")
-	j.publish(parseModel("a=1 db=1"+filler), "")
-	j.publish(parseModel("a=2 db=2"+filler), "set")
-	must(t, s.write("db", "O", true))
-
-	undone, err := Undo(j.ctx, s.location, "set")
-	must(t, err)
-	s.expectFiles("a=1 db=2" + filler + "O")
-	if !slices.Equal(undone.Conflicts, []Conflict{{Path: "db"}}) {
-		t.Errorf("the conflicts are %v", undone.Conflicts)
-	}
 }
 
 func TestUndoReversesConflicts(t *testing.T) { testUndoConflicts(t, local) }
@@ -168,9 +156,9 @@ func TestAncestorStaysWatchedAfterFailedListing(t *testing.T) {
 
 	// A transaction in the layout of S3 makes the listing fail.
 	obstacle := outer.join(item{role: roleTransaction, job: toolJob, id: "1", holder: dataSuffix}.path())
-	must(t, os.MkdirAll(obstacle, 0o700))
+	must(t, os.MkdirAll(obstacle+"/"+recordFile, 0o700))
 	first := inner.drain("first")
-	must(t, os.Remove(obstacle))
+	must(t, os.RemoveAll(obstacle))
 
 	outer.drain("second")
 	expectError(t, first.CheckOwner(first.ctx), ErrSuperseded)

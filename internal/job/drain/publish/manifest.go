@@ -106,11 +106,15 @@ func listEntries(sources []*source, dirs []Dir) (entries []manifest.Entry) {
 	}
 
 	for _, s := range sources {
-		if s.verbatim { // only the storage knows its attributes
+		if s.old != nil && s.old.Recorded == nil { // only the storage knows its attributes
 			continue
 		}
 		e := manifest.Entry{
 			Mode: s.Mode, Mtime: s.Mtime, Size: s.Size, Target: s.Target, Sums: s.Sums, Origin: s.Origin,
+		}
+		if s.old != nil {
+			old := s.old.Recorded
+			e = manifest.Entry{Mode: old.Mode, Mtime: old.Mtime, Size: old.Size, Target: old.Target, Sums: old.Sums}
 		}
 		if len(s.Names) > 1 {
 			e.LinkGroup = s.Names[0].Path // see describeChange
@@ -174,10 +178,8 @@ func (t *txn) updateManifest(ctx context.Context) error {
 }
 
 func (d *Dest) warnOfManifest(err error) {
-	if d.warn != nil {
-		d.warn(fmt.Sprintf("cannot update the manifest (%s); the files have arrived, but without their checksums",
-			store.DescribeError(err)))
-	}
+	d.warn(fmt.Sprintf("cannot update the manifest (%s); the files have arrived, but without their checksums",
+		store.DescribeError(err)))
 }
 
 // describeChange completes the record's entries with the outcome of the steps.

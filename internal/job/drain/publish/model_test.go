@@ -180,7 +180,7 @@ func (g *generator) modify(m model, name string) {
 
 	if n.mode.IsRegular() && g.IntN(5) > 0 {
 		n.data = slices.Concat(n.data[:max(0, len(n.data)-pick(g.Rand, 0, 0, 30))], g.newData(pick(g.Rand, 0, 40)))
-		copy(n.data[g.IntN(len(n.data)+1):], g.newData(8))
+		copy(n.data[g.IntN(len(n.data)+1):], g.newData(pick(g.Rand, 0, 8)))
 	}
 
 	for _, link := range m.listNames(n.id) {
@@ -254,7 +254,13 @@ func (j *job) diffFile(n node, names, stale []string) File {
 
 	f.Size = int64(len(n.data))
 	bases := j.state.listNames(n.id)
-	if len(bases) == 0 || slices.Contains(stale, bases[0]) {
+
+	// The planner copies a small file in full. Here the contents decide, so that both ways get all sizes.
+	isWhole := len(bases) > 0 && n.data[len(n.data)-1]%2 == 1 && !bytes.Equal(n.data, j.state[bases[0]].data)
+	if isWhole {
+		f.Earlier = bases[0]
+	}
+	if len(bases) == 0 || isWhole || slices.Contains(stale, bases[0]) {
 		f.Staged = j.stage(n)
 		return f
 	}

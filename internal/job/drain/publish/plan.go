@@ -17,7 +17,6 @@ type plan struct {
 	record
 	dest    *Dest
 	job     jobID
-	keep    string
 	sources []*source
 
 	expected map[string]Name // by the path of a step
@@ -29,13 +28,14 @@ type plan struct {
 // source is a file to be published.
 type source struct {
 	File
-	from     string   // the path of its staged file or base, if it has one
-	extents  []extent // to be written over that
-	verbatim bool     // from is a kept file of any type, which has the right attributes
-	data     []byte   // the contents, if it has no from
+	from    string   // the path of its staged file or base, if it has one
+	extents []extent // to be written over that
+	old     *oldFile // in an undo; from may then be of any type
+	data    []byte   // the contents, if it has no from
 
 	steps  []int  // of its names
 	origin *entry // what was found at from
+	delta  *delta // nil unless the destination has an earlier copy
 }
 
 func newSources(job jobID, files []File) []*source {
@@ -96,10 +96,11 @@ func planTransaction(tx Transaction) (*plan, error) {
 		return nil, fmt.Errorf("%q cannot be the name of a kept set", tx.Keep)
 	}
 
-	p := &plan{dest: d, job: d.lockFile.job, keep: tx.Keep}
+	p := &plan{dest: d, job: d.lockFile.job}
+	p.Keep = tx.Keep
 	p.Exact = p.job.isDrain()
 	p.Announced = d.announced
-	p.Recopies = tx.Recopies
+	p.Recopies = slices.Sorted(slices.Values(tx.Recopies))
 
 	for _, f := range tx.Files {
 		if len(f.Names) == 0 {
@@ -292,7 +293,9 @@ func (t *txn) inspectSteps(ctx context.Context, p *plan) error {
 
 	return forEach(ctx, len(t.Steps), func(i int) (err error) {
 		s := &t.Steps[i]
-		s.Keep = p.keep != "" && t.dest.history.needsFile(s.Path)
+		if t.Keep != "" {
+			s.OldSums = p.expected[s.Path].Sums
+		}
 		s.Any = s.Old == Any
 
 		if t.findParent(s.Path).Existed {
@@ -349,9 +352,7 @@ func (t *txn) inspectSources(ctx context.Context, p *plan) error {
 				return err
 			}
 
-			// An undo reads ranges of reverse patches. Any other patch is a whole file.
-			if found == nil || !found.Mode.IsRegular() || found.Size < x.SourceOff+x.Len ||
-				found.Size > x.Len && !t.Undoes {
+			if found == nil || !found.Mode.IsRegular() || found.Size != x.Len {
 				p.addStale(x.Source)
 			}
 		}
@@ -361,8 +362,8 @@ func (t *txn) inspectSources(ctx context.Context, p *plan) error {
 
 func (s *source) isUsable() bool {
 	switch {
-	case s.verbatim:
-		return s.origin.isFile()
+	case s.old != nil:
+		return s.origin.hasVersion(s.Base.Version)
 	case s.origin == nil || !s.origin.Mode.IsRegular():
 		return false
 	case s.Staged == "":

@@ -250,52 +250,6 @@ func TestRenameCopiesNothing(t *testing.T) {
 
 var filler = strings.Repeat("x", 200)
 
-func TestSetStaysSmallAndUsable(t *testing.T) {
-	s := newSite(t, local)
-	j := s.drain("first")
-	first := parseModel("db=0" + filler + " small=0")
-	j.publish(first, "")
-	inode := s.read()["db"].id
-
-	for i := 1; i < 4; i++ {
-		j.publish(parseModel(fmt.Sprintf("db=%d%s small=%d", i, filler, i)), "set")
-	}
-
-	kept, err := filepath.Glob(s.join(".benchfs/*.kept/*-*"))
-	if len(kept) != 2 || s.read()["db"].id != inode {
-		t.Errorf("kept %v, %v; want one file and the reverse of one patch in place", kept, err)
-	}
-
-	// A requeued job patches the file elsewhere, and keeps nothing.
-	second := s.drain("second")
-	second.restore(j.state)
-	second.publish(parseModel("db=3"+filler[:190]+"y small=3"), "")
-
-	_, err = Undo(second.ctx, s.location, "")
-	must(t, err)
-	expectError(t, second.CheckOwner(second.ctx), ErrSuperseded)
-	s.expectFiles("db=0" + filler + " db~=3" + filler[:190] + "y small=0")
-}
-
-func TestSetsExpire(t *testing.T) {
-	s := newSite(t, local)
-	for i := range 7 {
-		j := s.drain(fmt.Sprint(i))
-		j.versions["a"] = Any
-		if result := j.publish(parseModel(fmt.Sprint("a=", i)), fmt.Sprint(i)); result.Kept != (i > 0) {
-			t.Errorf("job %d: Kept is %v", i, result.Kept)
-		}
-		must(t, j.Expire(j.ctx, false), j.Close(j.ctx, false))
-	}
-
-	j := s.drain("success")
-	if sets := j.Recovery().Kept; len(sets) != 5 || sets[0].ID != "2" {
-		t.Errorf("the sets are %v", sets)
-	}
-	must(t, j.Expire(j.ctx, true), j.Close(j.ctx, false))
-	s.expectNoArea()
-}
-
 // The campaign rarely hits the few operations of a patch, so this tries each of them.
 func TestInterruptedPatch(t *testing.T) {
 	before := parseModel("f=" + filler)
@@ -307,7 +261,6 @@ func TestInterruptedPatch(t *testing.T) {
 			j := s.drain("first")
 			j.publish(before, "")
 
-			// Only a descriptor from before the patch reaches the file at each point.
 			f, err := os.OpenFile(s.join("f"), os.O_RDWR, 0)
 			must(t, err)
 			crashAfterRecord(j.actor, point)
@@ -326,11 +279,7 @@ func TestInterruptedPatch(t *testing.T) {
 				_, err = f.WriteString("O")
 			case "rename":
 				err = os.Rename(s.join("f"), s.join("g"))
-				if err == nil && theirs == filler {
-					want += " g=" + theirs
-				} else if err == nil {
-					want = "g=new" + filler + "tail" // it has no name while it is half patched
-				}
+				want = "g=" + theirs
 			}
 			must(t, ignoreMissing(err), f.Close())
 
@@ -571,10 +520,10 @@ func newSampleRecord() *record {
 	parts := []extent{{Off: 1, Len: 2, Source: "s", SourceOff: 3}}
 	o := &object{Header: map[string]string{"k": "v"}, Parts: parts, Whole: true, Base: "b", Upload: "u"}
 
-	r := &record{Exact: true, Undoes: true, Announced: true, Survivors: "s", Follows: "f", Consumed: []string{"c"}}
-	r.Steps = []step{{Path: "\xff", Remove: true, Old: "o", Keep: true, Slot: "s", Object: o, New: "n", Kept: "k"}}
+	r := &record{Exact: true, Undoes: true, Announced: true, Survivors: "s", Keep: "f", Consumed: []string{"c"}}
+	r.Steps = []step{{Path: "\xff", Remove: true, Old: "o", Slot: "s", Object: o, New: "n", Patched: "k"}}
 	r.Dirs = []dirStep{{Path: ".", Create: true, Existed: true, SetMode: true, New: attrs{1, 2, 3}}}
-	r.Patches = []patchStep{{Version: "v", Extents: parts, Saved: parts, Applied: true}}
+	r.Steps[0].Patch = &patch{Version: "v", Extents: parts, Linked: []int{0}}
 	r.Peers = []peer{{"/p", "i"}}
 	return r
 }
@@ -615,7 +564,6 @@ func FuzzRecord(f *testing.F) {
 			return
 		}
 
-		newHistory("").add("id", "dir", &r, nil)
 		for _, i := range r.orderInstalls() {
 			if !filepath.IsLocal(r.Steps[i].Path) {
 				t.Errorf("accepted %q", r.Steps[i].Path)

@@ -10,6 +10,7 @@ import (
 	"hash/crc32"
 	"io/fs"
 	"path"
+	"slices"
 	"strings"
 
 	"github.com/benchfs/benchfs/internal/job/manifest"
@@ -21,7 +22,7 @@ import (
 const (
 	recordFile  = "record"
 	decidedFile = "decided" // the first destination has had its record
-	doneFile    = "done"    // all steps are durable; holds the record with their outcomes if it is to be kept
+	doneFile    = "done"    // all steps are durable
 )
 
 // record is all that is needed to apply a transaction.
@@ -29,18 +30,18 @@ type record struct {
 	Exact  bool // attributes are exact, and in a conflict the owner's version gives way
 	Undoes bool // it is an undo, which leaves a directory in place to which others have added files
 
-	Steps   []step    // in the order of publication
-	Dirs    []dirStep // with all parents, by depth
-	Patches []patchStep
+	Steps []step    // in the order of publication
+	Dirs  []dirStep // with all parents, by depth
 
 	Entries []manifest.Entry // for the manifest, without what only the steps can tell
 
-	Peers     []peer   // all destinations, if there are several; the first decides
-	Consumed  []string // staged names to discard at the end
-	Announced bool     // the job's announcement is to be withdrawn at the end
-	Survivors string   // the directory of survivors that this creates
-	Follows   string   // the id of the previous transaction of the set, without which this one cannot be undone
-	Recopies  []string // see Transaction
+	Peers          []peer   // all destinations, if there are several; the first decides
+	Consumed       []string // staged names to discard at the end
+	Announced      bool     // the job's announcement is to be withdrawn at the end
+	Survivors      string   // the directory of survivors that this creates
+	SurvivingBytes int64
+	Keep           string   // see Transaction
+	Recopies       []string // likewise; sorted
 }
 
 type peer struct {
@@ -54,19 +55,20 @@ type step struct {
 	Remove bool
 	Old    string // the version that may be destroyed
 	Any    bool   // so may any other, but not by a recovery, which can be days later
-	Keep   bool   // the old file is needed for an undo
-	Stays  bool   // the path already names the inode
 
 	Slot   string  // in a directory: the new file, relative to the transaction
 	Object *object // in S3
 
-	New       string      // the version of the new file, once it is known
-	Installed bool        // the new file got this path
-	Kept      string      // the version of the old file in the transaction's directory, if it is there
-	KeptMode  fs.FileMode // of that file, in a directory
+	Patch   *patch        // if the file is changed in place; only the first of its names has it
+	Patched string        // the version that the old file gets from a patch through other links, which is expected too
+	Reused  bool          // the old inode may live on, under any name
+	Appends bool          // the new file starts with the old contents
+	OldSums manifest.Sums // of the expected file, if it is to be kept
 
-	done bool   // in this process
-	twin string // the version of an unexpected file that has been replaced because it had the new contents
+	New       string // the version of the new file, once it is known
+	Installed bool   // the new file got this path
+
+	done bool // in this process
 }
 
 // dirStep is a directory that a transaction changes or passes through.
@@ -89,17 +91,17 @@ type attrs struct {
 	Size  int64
 }
 
-// patchStep changes a large file of a directory in place.
-type patchStep struct {
-	From, To int    // the steps of its old and its new name
+// patch changes a file of a directory in place.
+type patch struct {
 	Version  string // before the patch
-	Old, New attrs
+	OldSize  int64
+	OldPages map[int64]uint32 // the checksums of the pages that it overwrites, by offset
+	New      attrs
 	Extents  []extent
-	Saved    []extent // the ranges whose old bytes are in the reverse patch
-	Keep     bool     // the reverse patch is needed for an undo
-	Applied  bool
+	Linked   []int // the steps whose slots are links to the file, or nil if it is patched through its name
+	HasCopy  bool  // the slot has all the new contents
 
-	StashedLinks uint64 // see source.countStashedLinks
+	growth int64 // an estimate of the space that it needs, in bytes
 }
 
 // extent is a range of a file, in bytes, and where to read its contents.
@@ -132,7 +134,7 @@ func (x extent) subtract(others []extent) (rest []extent) {
 	return rest
 }
 
-const formatLine = "benchfs publish 2\n"
+const formatLine = "benchfs publish 3\n"
 
 var (
 	castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -207,8 +209,9 @@ func (r *record) isValid() bool {
 		}
 	}
 
-	for _, p := range r.Patches {
-		if min(p.From, p.To) < 0 || max(p.From, p.To) >= len(r.Steps) || !areValid(p.Extents) {
+	isOutside := func(i int) bool { return i < 0 || i >= len(r.Steps) }
+	for _, s := range r.Steps {
+		if p := s.Patch; p != nil && (slices.ContainsFunc(p.Linked, isOutside) || !areValid(p.Extents)) {
 			return false
 		}
 	}
@@ -218,7 +221,7 @@ func (r *record) isValid() bool {
 			return false
 		}
 	}
-	return keepPattern.MatchString(r.Survivors)
+	return keepPattern.MatchString(r.Survivors) && keepPattern.MatchString(r.Keep)
 }
 
 func areValid(extents []extent) bool {

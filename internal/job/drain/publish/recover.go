@@ -16,7 +16,8 @@ type Recovery struct {
 	Conflicts     []Conflict // of that commit
 	Saved         []string   // those of Survivors that have just been created
 	Survivors     []string   // all directories of survivors, which are in the top
-	Kept          []Set      // oldest first
+	Kept          []Kept     // the sets, oldest first
+	Warnings      []string   // of [Recover], about what has been removed to make room
 	Unfinished    int        // other jobs that are publishing there, or were killed while they did
 }
 
@@ -30,6 +31,7 @@ func Recover(ctx context.Context, location store.Location, peers ...string) (Rec
 	}
 
 	d.peers = peers
+	d.warn = func(line string) { d.recovery.Warnings = append(d.recovery.Warnings, line) }
 	err = d.wrap(d.recoverAll(ctx, items))
 	return d.recovery, errors.Join(err, d.Close(ctx, false))
 }
@@ -55,12 +57,7 @@ func IsPending(ctx context.Context, location store.Location) (bool, error) {
 		if !it.isOpen() {
 			return false, nil
 		}
-		recorded, err := d.backend.stat(ctx, d.backend.locate(it)+"/"+recordFile)
-		if err != nil || recorded == nil {
-			return false, err
-		}
-		done, err := d.backend.stat(ctx, d.backend.locate(it)+"/"+doneFile)
-		return err == nil && done == nil, err
+		return isPendingIn(ctx, d.backend, d.backend.locate(it))
 	})
 }
 
@@ -148,7 +145,7 @@ func (d *Dest) recoverIfCommitted(ctx context.Context, it item) error {
 	}
 
 	// Seizing the transaction would stop a live job. That is only justified if the destination may show a mix.
-	t := &txn{backend: d.backend, dest: d, item: it}
+	t := newTxn(d, it)
 	found, err := t.stat(ctx, t.join(recordFile))
 	if err != nil {
 		return err
@@ -256,6 +253,7 @@ func (d *Dest) recoverItem(ctx context.Context, it item) error {
 			continue
 		}
 
+		other.dest.warn = func(line string) { d.warn(p.Location + ": " + line) }
 		defer other.dest.Close(ctx, false)
 		g = slices.Insert(g, min(i, len(g)), other)
 	}
@@ -310,7 +308,8 @@ func (d *Dest) seize(ctx context.Context, id string) (*txn, error) {
 		}
 
 		// The state is read only after the fence. Until then, the previous holder could still write its record.
-		t := &txn{backend: d.backend, dest: d, item: items[i].heldBy(d.lockFile.id), recovering: true}
+		t := newTxn(d, items[i].heldBy(d.lockFile.id))
+		t.recovering = true
 		if err := t.readState(ctx); err != nil {
 			return nil, err
 		}
@@ -332,11 +331,7 @@ func (t *txn) readState(ctx context.Context) error {
 	}
 	t.committed = decided || t.isFirst()
 
-	var outcome record
-	t.applied, err = load(ctx, t.backend, t.join(doneFile), &outcome)
-	if t.applied && t.item.keep != "" {
-		t.record = outcome
-	}
+	t.applied, err = load(ctx, t.backend, t.join(doneFile), new(bool))
 	return err
 }
 
@@ -424,7 +419,8 @@ func (d *Dest) survey(ctx context.Context) error {
 		}
 	}
 
-	d.recovery.Kept = listSets(items)
+	sets, err := d.loadSets(ctx, items)
+	d.recovery.Kept = describeSets(sets)
 	d.recovery.Unfinished = len(unfinished)
-	return nil
+	return err
 }

@@ -239,12 +239,13 @@ func TestS3(t *testing.T) {
 	t.Run("lock files", func(t *testing.T) { testLockFiles(t, s3) })
 	t.Run("copied area", func(t *testing.T) {
 		s := newSite(t, s3)
-		must(t, s.write(".benchfs/tx.job.1..2/record", "x", false))
+		must(t, s.write(".benchfs/tx.job.1.2/record", "x", false))
 		_, err := s.openAs(&actor{}, Options{})
 		expectError(t, err, errCopiedArea)
 	})
 	t.Run("nested", func(t *testing.T) { testNested(t, s3) })
 	t.Run("undo", func(t *testing.T) { testUndoConflicts(t, s3) })
+	t.Run("appends", func(t *testing.T) { testAppendsAreNotKept(t, s3) })
 	t.Run("merge", func(t *testing.T) { testMerge(t, s3) })
 	t.Run("array", func(t *testing.T) { testJobArray(t, s3) })
 }

@@ -24,8 +24,12 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	sandbox.EnterAsUser() // root would not notice a missing permission
+	// The sandbox cannot write golden files.
+	if !slices.Contains(os.Args, "-update") {
+		sandbox.EnterAsUser() // root would not notice a missing permission
+	}
 	minUnchangedBytes = 64
+	maxRewrittenBytes = 256
 	copyBytes = minAlignment
 	os.Exit(m.Run())
 }
@@ -78,6 +82,7 @@ type site struct {
 	kind     kind
 	location store.Location
 	bucket   *store.Bucket
+	lasting  []string // the names that must exist after each operation of any process
 }
 
 func newSite(t *testing.T, k kind) *site {
@@ -170,6 +175,33 @@ func (s *site) expect(states ...model) int {
 
 	s.t.Fatal("the destination shows no allowed state:", text)
 	return -1
+}
+
+// watch demands that the names which all states have never vanish, unless a file turns into a directory or the reverse.
+func (s *site) watch(states ...model) {
+	s.lasting = slices.DeleteFunc(states[0].listPaths(), func(name string) bool {
+		return slices.ContainsFunc(states, func(m model) bool {
+			return m[name].id == "" || m[name].mode.IsDir() != states[0][name].mode.IsDir()
+		})
+	})
+}
+
+func (s *site) checkNames(after operation) {
+	for _, name := range s.lasting {
+		if _, err := os.Lstat(s.join(name)); store.IsMissing(err) {
+			s.t.Errorf("%.60q is absent after %q", name, after)
+		}
+	}
+}
+
+// undo runs an undo that must bring back everything, and returns the next job.
+func (s *site) undo(id string) *job {
+	s.t.Helper()
+	undone, err := Undo(s.bind(&actor{}), s.location, id)
+	if err != nil || len(undone.Lost)+len(undone.Conflicts) > 0 {
+		s.t.Fatalf("Undo returned %+v, %v", undone, err)
+	}
+	return s.drain("after undo")
 }
 
 // expectNoArea allows only for a manifest, with the tag that it needs.
@@ -269,6 +301,7 @@ func (s *site) bind(a *actor) context.Context {
 
 		return a.run(op, func() error {
 			err := a.journal.record(s, op, run)
+			s.checkNames(op)
 			if err == nil && (op.call == "utimes" || op.call == "mkdir") && s.kind == network {
 				info, err := os.Lstat(s.join(op.path))
 				must(s.t, err, setMtime(s.join(op.path), s.kind.round(posix.TimeOf(info.ModTime()))))
@@ -383,10 +416,10 @@ func (j *job) publish(next model, keep string) Result {
 // end closes a job that has succeeded, which must leave nothing behind.
 func (j *job) end() {
 	j.site.t.Helper()
-	sets, err := j.ListKept(j.ctx)
-	must(j.site.t, err)
-	for _, set := range sets {
-		must(j.site.t, j.Drop(j.ctx, set.ID))
+	sets, _, err := j.loadKept(j.ctx, j.mayRemove)
+	must(j.site.t, err, j.backend.discard(j.ctx, reopenedFile))
+	for _, s := range sets {
+		must(j.site.t, j.removeKept(j.ctx, s.item))
 	}
 
 	must(j.site.t, j.Close(j.ctx, false))

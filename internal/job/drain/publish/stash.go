@@ -3,6 +3,7 @@ package publish
 import (
 	"context"
 	"errors"
+	"fmt"
 	"path"
 
 	"golang.org/x/sys/unix"
@@ -122,7 +123,8 @@ func (d *Dest) stashFile(ctx context.Context, name Name, to string) (Name, error
 
 	// The owner may change the file meanwhile. Only a second look tells that apart from a failure of the copy, after
 	// which the caller must not give the file up.
-	copyErr := d.backend.duplicate(ctx, found, to)
+	c := &duplication{from: found, to: to}
+	copyErr := d.backend.duplicate(ctx, nil, []*duplication{c})
 	_, err = d.statExpected(ctx, name)
 	if IsLost(err) {
 		return Name{}, d.backend.discard(ctx, to)
@@ -130,23 +132,10 @@ func (d *Dest) stashFile(ctx context.Context, name Name, to string) (Name, error
 		return Name{}, err
 	}
 
-	// A copy in S3 can have another ETag. In a directory, another version would be an edit through the first name.
-	if !d.location.IsS3() {
-		return Name{Path: to, Version: found.version, Sums: name.Sums}, nil
+	if c.version == None {
+		return Name{}, fmt.Errorf("%q can be neither linked nor read", name.Path)
 	}
-	copied, err := d.backend.stat(ctx, to)
-	if copied == nil {
-		return Name{}, errors.Join(errNoETag, err)
-	}
-	return Name{Path: to, Version: copied.version, Sums: name.Sums}, nil
-}
-
-func (tr *tree) duplicate(ctx context.Context, from *entry, to string) error {
-	return tr.linkOrCopy(ctx, from, to)
-}
-
-func (b *bucket) duplicate(ctx context.Context, from *entry, to string) error {
-	return b.copy(ctx, nil, b.planObject(from, nil, from.Size), to)
+	return Name{Path: to, Version: c.version, Sums: name.Sums}, nil
 }
 
 // ListStashed returns the paths of the files that this job has stashed. It may be called at any time.

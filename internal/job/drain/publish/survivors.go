@@ -20,6 +20,8 @@ import (
 // are appended if a survivor has this name.
 const MissingList = "benchfs-missing.txt"
 
+const survivorsPrefix = "benchfs-partial-"
+
 // Missing is a file that is not among the survivors.
 type Missing struct {
 	Path   string
@@ -66,6 +68,11 @@ func (d *Dest) saveAnnounced(ctx context.Context, job jobID) error {
 	}
 
 	dir, err := d.saveSurvivors(ctx, job, a, nil)
+	if store.IsFull(err) && !d.isPending() && d.lockFile.job.isDrain() {
+		// The staged files may be what fills the disk, and would keep all later jobs from starting.
+		d.warn("the destination is full; removed an earlier job's incomplete copy to make room for new results")
+		return d.backend.discard(ctx, job.announcement())
+	}
 	if err != nil {
 		return fmt.Errorf("save what an earlier job had copied: %w", err)
 	}
@@ -79,7 +86,7 @@ func newTimeTag() string {
 }
 
 func (d *Dest) saveSurvivors(ctx context.Context, job jobID, a announcement, missing []Missing) (string, error) {
-	top := "benchfs-partial-" + newTimeTag()
+	top := survivorsPrefix + newTimeTag()
 	unusable := map[string]bool{}
 	a.Dirs = slices.Concat(a.Dirs, d.listUnchangedParents(ctx, a))
 
@@ -223,6 +230,9 @@ func (d *Dest) planSurvivors(
 	p.Exact = job.isDrain()
 	p.Announced = true
 	p.Survivors = top
+	for _, s := range sources {
+		p.SurvivingBytes += s.Size
+	}
 	return p, p.addSteps(append(sources, newMissingList(path.Join(top, listName), missing)), dirs, nil)
 }
 

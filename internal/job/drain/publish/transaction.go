@@ -21,7 +21,7 @@ type Transaction struct {
 	// Removals lists every file and directory that goes, also below a directory that goes, and also if an entry of
 	// the other kind takes its path. The version of a directory is [Directory].
 	Removals []Name
-	// Keep names the set that keeps what is replaced or removed, for [Dest.Undo]. It has up to 64 letters, digits,
+	// Keep names the set that keeps what is replaced or removed, for [Undo]. It has up to 64 letters, digits,
 	// hyphens and underscores. If it is empty, nothing is kept.
 	Keep string
 	// Recopies are the tops of trees that had vanished from the destination, and are only being put back. They belong
@@ -60,6 +60,10 @@ type File struct {
 	Base    Name    // a file of the destination that has the contents, except for Patches; it may be one of Names
 	Patches []Patch // ascending and disjoint; see [Dest.PatchAlignment]
 
+	// Earlier is the path of an older copy of the same inode, if the file has no Base. Only that may be changed in
+	// place, so a file that the job has replaced by a rename is replaced by one here too.
+	Earlier string
+
 	Sums   manifest.Sums // of the new contents
 	Origin manifest.Origin
 
@@ -86,7 +90,6 @@ type Result struct {
 	// Versions has the new version for each name of a file. It lacks the names that a conflict has kept from the file.
 	Versions  map[string]string
 	Conflicts []Conflict
-	Kept      bool // an undo has a file to bring back, from the set or from a conflict name
 }
 
 // Conflict is a path that both the job and the owner have changed.
@@ -117,3 +120,12 @@ func (e *StaleError) Error() string {
 
 	return fmt.Sprintf("the staged file %q is missing or incomplete", e.Staged[0])
 }
+
+// FullError tells which destination lacks space; see [Dest.MakeRoom].
+type FullError struct {
+	error
+	Dest *Dest
+}
+
+// Unwrap returns the cause.
+func (e *FullError) Unwrap() error { return e.error }

@@ -178,13 +178,20 @@ func (tr *tree) listItems(ctx context.Context) ([]item, error) {
 		}
 
 		if it.holder == dataSuffix {
-			return nil, errCopiedArea
+			if err := checkCopied(ctx, tr, it); err != nil {
+				return nil, err
+			}
+			continue
 		}
 
 		// A transaction that has been renamed since the listing stays in it, so that the caller looks again.
 		e, err := tr.stat(ctx, it.path())
 		if err != nil && !isGone(err) {
 			return nil, err
+		}
+
+		if it.role == roleTransaction && e != nil && e.Mode.IsRegular() {
+			continue // the token of such a copy
 		}
 
 		it.foreign = e != nil && (e.Inode.UID != tr.uid || e.IsSymlink())
@@ -209,16 +216,16 @@ func (tr *tree) has(ctx context.Context, it item) (bool, error) {
 }
 
 func (tr *tree) create(ctx context.Context, it item) error {
-	if err := ignoreExisting(tr.mkdir(it.path(), 0o700)); err != nil {
+	if err := ignoreExisting(tr.mkdir(it.dir(), 0o700)); err != nil {
 		return err
 	}
 
-	e, err := tr.statExisting(ctx, it.path())
+	e, err := tr.statExisting(ctx, it.dir())
 	if err != nil {
 		return err
 	}
 	if !e.isDir() || e.Inode.UID != tr.uid {
-		return fmt.Errorf("%s is not a directory of this user; remove it", it.path())
+		return fmt.Errorf("%s is not a directory of this user; remove it", it.dir())
 	}
 	return tr.syncDir(store.WorkDir)
 }
@@ -251,7 +258,10 @@ func (tr *tree) destroy(ctx context.Context, it item) error {
 		}
 	}
 
-	return tr.removeAll(ctx, it.path())
+	if it.role == roleSurvivors {
+		return tr.changeTop(ctx, func(*entry) error { return tr.removeAll(ctx, it.dir()) })
+	}
+	return tr.removeAll(ctx, it.dir())
 }
 
 func (tr *tree) read(_ context.Context, name string) ([]byte, error) {

@@ -1,12 +1,19 @@
 package publish
 
 import (
+	"bufio"
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"io"
+	"io/fs"
+	"maps"
 	"math"
 	"os"
+	"path"
+	"slices"
+	"strings"
 
 	"golang.org/x/sys/unix"
 
@@ -22,6 +29,72 @@ func (tr *tree) linkOrCopy(ctx context.Context, from *entry, to string) error {
 	}
 
 	return tr.copyNode(ctx, from, to)
+}
+
+func (tr *tree) duplicate(ctx context.Context, t *txn, files []*duplication) error {
+	// The staging directory is the caller's to sync. A set gets the directories of its files.
+	dirs := map[string]bool{}
+	for _, c := range files {
+		for dir := path.Dir(c.to); t != nil && !dirs[dir]; dir = path.Dir(dir) {
+			dirs[dir] = true
+			if !strings.HasPrefix(path.Dir(dir), setPrefix) {
+				break
+			}
+		}
+	}
+	sorted := slices.Sorted(maps.Keys(dirs))
+	for _, dir := range sorted {
+		if !isInArea(dir) {
+			continue
+		}
+		if err := ignoreExisting(tr.mkdir(dir, 0o700)); err != nil {
+			return err
+		}
+	}
+
+	err := forEach(ctx, len(files), func(i int) error { return tr.duplicateFile(ctx, files[i]) })
+	if err != nil {
+		return err
+	}
+	return forEach(ctx, len(sorted), func(i int) error { return ignoreDenied(tr.syncDir(sorted[i])) })
+}
+
+func (tr *tree) duplicateFile(ctx context.Context, c *duplication) error {
+	create := func(name string) error {
+		// A file that cannot be read can only be linked.
+		if c.mustCopy && c.from.Mode&0o400 != 0 {
+			return tr.copyNode(ctx, c.from, name)
+		}
+		return tr.linkOrCopy(ctx, c.from, name)
+	}
+
+	// An interrupted attempt may have left a part of a copy. Outside the work area, that must not have the final name.
+	var err error
+	if !isInArea(c.to) {
+		err = tr.replace(c.to, create)
+	} else if err = create(c.to); errors.Is(err, fs.ErrExist) && tr.unlink(c.to) == nil {
+		err = create(c.to)
+	}
+	if store.IsDenied(err) || store.IsMissing(err) || errors.Is(err, io.EOF) {
+		return nil // that must not block all recovery
+	} else if err != nil {
+		return err
+	}
+
+	c.version = c.from.version
+	return nil
+}
+
+func (tr *tree) openRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
+	f, err := tr.openSource(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+
+	return struct {
+		io.Reader
+		io.Closer
+	}{bufio.NewReaderSize(io.NewSectionReader(f, off, length), int(min(length, blockBytes))), f}, nil
 }
 
 // copyNode copies a file of any type, with its mode and mtime.
@@ -50,37 +123,25 @@ func (tr *tree) copyNode(ctx context.Context, from *entry, to string) (err error
 // overlay returns the ascending extents of a file of the given size that has patches on top of a base.
 func overlay(base *entry, patches []extent, size int64) []extent {
 	all := append(extent{Len: min(base.Size, size), Source: base.Path}.subtract(patches), patches...)
-	sortExtents(all)
+	slices.SortFunc(all, func(a, b extent) int { return cmp.Compare(a.Off, b.Off) })
 	return all
 }
 
 // assemble creates a durable file from a base and patches.
 func (tr *tree) assemble(ctx context.Context, name string, base *entry, patches []extent, size int64) error {
 	return tr.createFile(name, func(f *os.File) error {
-		return tr.writeExtents(ctx, f, overlay(base, patches, size), size, nil)
+		return tr.writeExtents(ctx, f, overlay(base, patches, size), size, ctx.Err)
 	})
 }
 
-// writeExtents copies extents into f, sets its size and syncs it. Unless it is nil, check is called before each change,
-// with the size that f should have by then.
-func (tr *tree) writeExtents(
-	ctx context.Context, f *os.File, extents []extent, size int64, check func(int64) error,
-) error {
-	reached, err := f.Seek(0, io.SeekEnd)
-	if err != nil {
-		return err
-	}
-	if check == nil {
-		check = func(int64) error { return nil }
-	}
-
+// writeExtents copies extents into f, sets its size and syncs it. It calls check before each write.
+func (tr *tree) writeExtents(ctx context.Context, f *os.File, extents []extent, size int64, check func() error) error {
 	for _, x := range extents {
 		err := tr.scanExtent(ctx, x, f, func(off int64, block []byte) error {
-			if err := check(reached); err != nil {
+			if err := check(); err != nil {
 				return err
 			}
 
-			reached = max(reached, off+int64(len(block)))
 			return tr.writeAt(f, block, off)
 		})
 		if err != nil {
@@ -88,10 +149,11 @@ func (tr *tree) writeExtents(
 		}
 	}
 
+	reached, err := f.Seek(0, io.SeekEnd)
+	if err != nil {
+		return err
+	}
 	if reached != size {
-		if err := check(reached); err != nil {
-			return err
-		}
 		if err := tr.truncate(f, size); err != nil {
 			return err
 		}
@@ -173,8 +235,6 @@ func readPadded(f *os.File, off int64, n int) ([]byte, error) {
 	}
 	return buf, nil
 }
-
-var errDiffers = errors.New("the contents differ")
 
 func (tr *tree) hasContents(ctx context.Context, t *txn, i int, found *entry) bool {
 	slot, _ := tr.stat(ctx, t.join(t.Steps[i].Slot))

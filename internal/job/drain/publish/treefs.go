@@ -24,7 +24,8 @@ type tree struct {
 	top       *os.File
 	uid       int // this user, as the file system shows it
 	intercept interceptor
-	unlocking sync.Mutex // see openSource
+	unlocking *sync.Mutex // see openSource
+	fence     string      // see formatFence; empty unless this tree is a transaction's
 }
 
 // operation is a system call that changes a tree or makes it durable.
@@ -41,7 +42,7 @@ func openTree(ctx context.Context, s *store.Tree) (*tree, error) {
 		return nil, err
 	}
 
-	tr := &tree{store: s, top: top, uid: os.Geteuid()}
+	tr := &tree{store: s, top: top, uid: os.Geteuid(), unlocking: new(sync.Mutex)}
 	tr.intercept, _ = ctx.Value(interceptorKey{}).(interceptor)
 	return tr, nil
 }
@@ -81,7 +82,7 @@ func (tr *tree) at(name string, f func(dir int, name string) error) error {
 
 	// The kernel must look up a transaction's name in the very call that uses it. A descriptor would still work after
 	// a successor has renamed it. listItems has found it to be a directory of this user, to which no other can write.
-	for !isInArea(name) || len(name) > unix.PathMax/2 {
+	for hasUserNames(name) || len(name) > unix.PathMax/2 {
 		first, rest, more := strings.Cut(name, "/")
 		if !more {
 			break
@@ -105,6 +106,38 @@ func (tr *tree) at(name string, f func(dir int, name string) error) error {
 	return retryInterrupted(func() error { return f(dir, name) })
 }
 
+// hasUserNames reports whether a path is that of a result or of an old version, whose ancestors may be symlinks.
+func hasUserNames(name string) bool { return !isInArea(name) || strings.HasPrefix(name, setPrefix) }
+
+// formatFence returns a path that leads from the top through the directory of a transaction to the root.
+//
+// A process can be paused between any check and its next system call, for so long that another job takes the
+// destination. That job renames the transaction, so a call whose path starts like this fails instead of coming late.
+func formatFence(transaction item, top store.Location) string {
+	// The parent of the root is the root. The spare levels are for a destination that is moved while in use.
+	const spareLevels = 32
+	return transaction.path() + strings.Repeat("/..", strings.Count(top.RealPath(), "/")+spareLevels)
+}
+
+// atFenced is at for a call that changes something.
+func (tr *tree) atFenced(name string, f func(dir int, name string) error) error {
+	if tr.fence == "" || !hasUserNames(name) {
+		return tr.at(name, f)
+	}
+	return tr.at(name, func(dir int, name string) error {
+		return f(int(tr.top.Fd()), tr.fence+formatProcPath(dir, name))
+	})
+}
+
+// formatFenced returns an absolute path for changing an open file.
+func (tr *tree) formatFenced(f *os.File) string {
+	name := path.Clean(formatProcPath(int(f.Fd()), ""))
+	if tr.fence == "" {
+		return name
+	}
+	return formatProcPath(int(tr.top.Fd()), tr.fence+name)
+}
+
 func (tr *tree) closeDir(fd int) {
 	if fd != int(tr.top.Fd()) {
 		_ = unix.Close(fd) // nothing was written through it
@@ -117,12 +150,12 @@ func formatProcPath(dir int, name string) string {
 }
 
 func (tr *tree) change(call, name string, f func(dir int, name string) error) error {
-	return tr.run(operation{call: call, path: name}, func() error { return tr.at(name, f) })
+	return tr.run(operation{call: call, path: name}, func() error { return tr.atFenced(name, f) })
 }
 
 func (tr *tree) changePair(call, from, to string, f func(int, string, int, string) error) error {
 	return tr.run(operation{call: call, path: from, to: to}, func() error {
-		return tr.at(from, func(fromDir int, from string) error {
+		return tr.atFenced(from, func(fromDir int, from string) error {
 			return tr.at(to, func(toDir int, to string) error { return f(fromDir, from, toDir, to) })
 		})
 	})
@@ -130,8 +163,13 @@ func (tr *tree) changePair(call, from, to string, f func(int, string, int, strin
 
 func (tr *tree) open(name string, flags int) (*os.File, error) {
 	// The owner can put anything at a path. A symlink must not lead out of the tree, and a FIFO must not block.
+	at := tr.at
+	if flags&unix.O_CREAT != 0 {
+		at = tr.atFenced
+	}
+
 	var fd int
-	err := tr.at(name, func(dir int, name string) (err error) {
+	err := at(name, func(dir int, name string) (err error) {
 		fd, err = unix.Openat(dir, name, flags|unix.O_NOFOLLOW|unix.O_NONBLOCK|unix.O_CLOEXEC, 0o600)
 		return err
 	})
@@ -235,7 +273,9 @@ func (tr *tree) writeAt(f *os.File, data []byte, off int64) error {
 }
 
 func (tr *tree) truncate(f *os.File, size int64) error {
-	return tr.run(operation{call: "truncate", path: f.Name()}, func() error { return f.Truncate(size) })
+	return tr.run(operation{call: "truncate", path: f.Name()}, func() error {
+		return os.Truncate(tr.formatFenced(f), size)
+	})
 }
 
 func (tr *tree) syncFile(f *os.File) error {
@@ -330,12 +370,19 @@ func (tr *tree) emulateRenameNew(ctx context.Context, from, to string) error {
 	return tr.rename(from, to)
 }
 
-// removeAll removes a file or directory of the work area.
+// removeAll removes a file or directory of the work area, or of survivors.
 func (tr *tree) removeAll(ctx context.Context, name string) error {
 	// Trying unlink first never follows a symlink. Another process may be removing the same garbage.
 	err := tr.unlink(name)
 	if !errors.Is(err, unix.EISDIR) {
 		return ignoreMissing(err)
+	}
+
+	// Survivors have the modes that the job gave them.
+	if !isInArea(name) {
+		if err := tr.chmod(name, 0o700); err != nil {
+			return ignoreMissing(err)
+		}
 	}
 
 	children, err := tr.readNames(name)
@@ -364,7 +411,7 @@ func (tr *tree) chmod(name string, mode fs.FileMode) error {
 		}
 		defer f.Close()
 
-		return os.Chmod(path.Clean(formatProcPath(int(f.Fd()), "")), mode)
+		return os.Chmod(tr.formatFenced(f), mode)
 	}))
 }
 

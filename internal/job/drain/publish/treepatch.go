@@ -3,359 +3,280 @@ package publish
 import (
 	"context"
 	"errors"
-	"io"
-	"os"
+	"fmt"
+	"hash/crc32"
+	"slices"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/job/store"
-	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// Kinds of files that belong to a patch.
-const (
-	baseKind    = "base"    // a link to the file, which holds it whatever happens to its name
-	reverseKind = "reverse" // a sparse file with the bytes that the patch destroys, at their offsets
-	stateKind   = "patch"   // a patchState, from before the first write on
-	pinKind     = "pin"     // see Dest.pinPatched
-)
+// A patch changes a file in place. That saves copying a large file, and reaches the readers that have a log open. It
+// only rolls forward: it writes staged bytes at fixed offsets, so a recovery simply repeats it.
+//
+// A file with one name that stays is patched through that name, in the turn of its step. That needs no hard links. Any
+// other is patched through its slots, which are links to it, before the steps give it its new names.
 
-// minUnchangedBytes is how much of a file must stay for a patch in place. Less is copied in the time of the patch's
+// minUnchangedBytes is how much must stay of a file that is not a log. Less is copied in the time of the patch's
 // additional syncs. Tests lower it.
 var minUnchangedBytes int64 = 1 << 20
 
-type patchState struct {
-	Ended   bool
-	Applied bool   // if not, the owner has changed the file
-	Base    string // the version in which the base has been left
-	New     string // the version of the slot, which is either the base or a copy
+// reopenedFile lists the inodes whose patches a recovery has repeated. The interrupted job may only be paused, and
+// nothing can fence its next write. That write is harmless for as long as these files are only appended to.
+const reopenedFile = store.WorkDir + "/reopened"
+
+// maxReopened bounds that list. A recovery adds only the files that a job can have had open.
+const maxReopened = 4096
+
+// shouldPatch reports whether the destination's copy of s is to be changed in place.
+func (p *preparation) shouldPatch(s *source) bool {
+	d := s.delta
+	if d == nil || p.users[d.base.id()] != 1 || d.base.Inode.UID != p.uid || d.base.Mode&s.Mode&0o400 == 0 {
+		return false
+	}
+
+	// A link that the transaction does not know, such as one in a backup, must keep the old contents. Readers of a
+	// stashed link would not notice a new mode.
+	links := uint64(len(p.names[d.base.id()]))
+	if s.HasStashedLink && len(d.extents) == 0 && s.Size == d.base.Size && s.Mtime == d.base.Mtime {
+		links++
+	}
+	if d.base.links != links || !d.isAppend() && slices.Contains(p.reopened, d.base.id().ino) {
+		return false
+	}
+
+	// A temporary file that has been completed and renamed is no log, and is not worth writing a second time.
+	keepsName := slices.ContainsFunc(s.Names, func(name Name) bool { return name.Path == d.base.Path })
+	if s.Staged != "" && !keepsName && s.Size-d.base.Size > blockBytes {
+		return false
+	}
+
+	// To keep the old version takes a copy if the file is patched, and only a link if it is replaced.
+	cost := d.rewritten
+	if p.t.Keep != "" {
+		cost += d.cut
+	}
+	unchanged := d.base.Size - d.rewritten - d.cut
+	return cost <= maxRewrittenBytes || unchanged >= max(minUnchangedBytes, cost)
 }
 
-// listOverwritten returns the ranges of its base that s does not keep.
-func (s *source) listOverwritten() (ranges []extent, total int64) {
-	cut := extent{Off: s.Size, Len: s.origin.Size - s.Size}
-	for _, x := range append(s.extents[:len(s.extents):len(s.extents)], cut) {
-		x = x.clip(0, s.origin.Size)
-		if x.Len > 0 {
-			ranges = append(ranges, extent{Off: x.Off, Len: x.Len})
-			total += x.Len
+// preparePatch fills the slots of a file that is to be patched. It returns false if that needs links and has none.
+func (p *preparation) preparePatch(ctx context.Context, s *source) (bool, error) {
+	t, d := p.t, s.delta
+	first := &t.Steps[s.steps[0]]
+	oldNames := p.names[d.base.id()]
+	change := &patch{Version: d.base.version, OldSize: d.base.Size, Extents: d.extents, OldPages: map[int64]uint32{}}
+	change.New = attrs{Mode: s.Mode, Mtime: s.Mtime, Size: s.Size}
+
+	// The slot of a patch through the name only says that it is not done. If all contents are at hand, it holds
+	// those, so that the step can fall back on a rename.
+	marker := t.join(first.Slot)
+	if len(s.steps) > 1 || !slices.Equal(oldNames, s.steps) {
+		if ok, err := p.linkSlots(ctx, s); !ok {
+			return false, err
+		}
+		change.Linked = s.steps
+		marker = t.joinIndexed("time", s.steps[0])
+	}
+	change.HasCopy = change.Linked == nil && s.from != d.base.Path
+
+	var err error
+	if change.HasCopy {
+		_, err = p.fillSlot(ctx, s, marker)
+	} else {
+		err = p.createFile(marker, nil)
+	}
+	if err != nil {
+		return false, err
+	}
+
+	// The record needs the new version, and only the file system knows how it rounds an mtime.
+	result, err := p.updateAttrs(ctx, marker, s.Mode, s.Mtime)
+	if err != nil {
+		return false, err
+	}
+	result.Size = s.Size
+	for _, i := range s.steps {
+		t.Steps[i].New = result.StableVersion()
+	}
+	for _, i := range oldNames {
+		if change.Linked != nil {
+			t.Steps[i].Patched = first.New
 		}
 	}
-	return ranges, total
-}
 
-// countStashedLinks returns the number of links to the base of s whose readers would not notice a patch in place.
-func (s *source) countStashedLinks() uint64 {
-	if s.HasStashedLink && len(s.extents) == 0 && s.Size == s.origin.Size && s.Mtime == s.origin.Mtime {
-		return 1
-	}
-	return 0
-}
+	for _, x := range d.extents {
+		err := comparePages(ctx, p.tree, d.base.Path, x.clip(0, d.base.Size), func(page extent, old, _ []byte) error {
+			change.OldPages[page.Off] = crc32.Checksum(old, castagnoli)
+			return nil
+		})
+		if err != nil {
+			return false, err
+		}
 
-// canPatch reports whether the base of s may be changed in place, and whether that is cheaper than a copy. Its only
-// name must be one that this transaction gives up, since any other would change too.
-func (p *preparation) canPatch(s *source) bool {
-	i, isGivenUp := p.t.steps[s.from]
-	_, overwritten := s.listOverwritten()
-
-	return isGivenUp && p.t.Steps[i].Old == s.origin.version && len(s.steps) == 1 &&
-		s.origin.links == 1+s.countStashedLinks() && s.origin.Inode.UID == p.uid &&
-		s.origin.Mode&0o600 == 0o600 && s.Mode&0o400 != 0 &&
-		s.origin.Size-overwritten >= max(minUnchangedBytes, overwritten)
-}
-
-// preparePatch takes a slot that is a link to the base.
-func (p *preparation) preparePatch(ctx context.Context, s *source, slot string) error {
-	t := p.t
-	patch := patchStep{From: t.steps[s.from], To: s.steps[0], Version: s.origin.version, Extents: s.extents}
-	patch.Old = s.origin.attrs()
-	patch.New = attrs{Mode: s.Mode, Mtime: s.Mtime, Size: s.Size}
-	patch.StashedLinks = s.countStashedLinks()
-	patch.Saved, _ = s.listOverwritten()
-	patch.Keep = t.item.keep != "" && t.dest.history.needsRanges(s.from, patch.Saved)
-
-	var growth int64
-	for _, x := range s.extents {
 		staged, err := p.statExisting(ctx, x.Source)
 		if err != nil {
-			return err
+			return false, err
 		}
-		growth += min(x.Len, staged.allocated)
+		change.growth = min(change.growth+min(x.Len, staged.allocated), max(s.Size-d.base.allocated, 0))
 	}
 
-	t.mu.Lock()
-	k := len(t.Patches)
-	t.Patches = append(t.Patches, patch)
-	p.growth += min(growth, max(s.Size-s.origin.allocated, 0))
-	t.mu.Unlock()
-
-	if err := p.link(slot, t.joinIndexed(baseKind, k)); err != nil {
-		return err
-	}
-
-	var saved []extent
-	for _, x := range patch.Saved {
-		saved = append(saved, extent{Off: x.Off, Len: x.Len, Source: slot, SourceOff: x.Off})
-	}
-	return p.createFile(t.joinIndexed(reverseKind, k), func(f *os.File) error {
-		return p.writeExtents(ctx, f, saved, max(s.origin.Size, s.Size), nil)
-	})
+	first.Patch = change
+	return true, nil
 }
 
-// applyPatch makes the slot of patch k hold the new contents, and updates what the steps of its names expect.
-func (tr *tree) applyPatch(ctx context.Context, t *txn, k int) error {
-	var state patchState
-	started, err := load(ctx, tr, t.joinIndexed(stateKind, k), &state)
-	if err != nil {
-		return err
+// linkSlots makes either all slots of s links to its earlier copy, or none.
+func (p *preparation) linkSlots(ctx context.Context, s *source) (bool, error) {
+	var slots []string
+	for _, i := range s.steps {
+		slot := p.t.join(p.t.Steps[i].Slot)
+		err := p.link(s.delta.base.Path, slot)
+		if cannotLink(err) {
+			return false, p.discard(ctx, slots...)
+		} else if err != nil {
+			return false, err
+		}
+		slots = append(slots, slot)
 	}
+	return true, nil
+}
 
-	if !state.Ended {
-		if err := beforeStep.Pass(); err != nil {
-			return err
-		}
-
-		state, err = tr.runPatch(ctx, t, k, started)
-		if errors.Is(err, errDiffers) {
-			err = tr.putBack(ctx, t, t.Patches[k].From)
-		}
-		if err != nil {
-			return err
-		}
-
-		state.Ended = true
-		if err := save(ctx, tr, t.joinIndexed(stateKind, k), state); err != nil {
-			return err
-		}
-	}
-
-	p := &t.Patches[k]
-	to := &t.Steps[p.To]
-	p.Applied = state.Applied
-	if !p.Applied {
-		if !to.done {
-			to.done = true
-			t.addConflict(to.Path, "")
-		}
+// patchLinked applies the patch of step i if that goes through the slots.
+func (tr *tree) patchLinked(ctx context.Context, t *txn, i int) error {
+	s := &t.Steps[i]
+	if s.Patch == nil || s.Patch.Linked == nil {
 		return nil
 	}
-	t.Steps[p.From].Old = state.Base
-	to.New = state.New
 
-	// A file that was patched in place is about to get a name again. An edit from then on is no conflict, but settle
-	// would take it for one if it still found the file among those that were taken out.
-	old, err := tr.stat(ctx, t.joinIndexed(oldKind, p.From))
-	if old == nil {
-		return err
+	// An empty slot means that the steps have begun, which they do only after all of these patches.
+	var slots []string
+	var file *entry
+	for _, k := range s.Patch.Linked {
+		slot, err := tr.stat(ctx, t.join(t.Steps[k].Slot))
+		if slot == nil {
+			return err
+		}
+		file = slot
+		slots = append(slots, slot.Path)
 	}
-	slot, err := tr.stat(ctx, t.join(to.Slot))
-	if !old.isSameFile(slot) {
-		return err
-	}
-	return tr.unlink(old.Path)
-}
 
-// putBack reverses takeOut, if that has happened. If the name is taken by now, settle gives the file another.
-func (tr *tree) putBack(ctx context.Context, t *txn, i int) error {
-	old, err := tr.stat(ctx, t.joinIndexed(oldKind, i))
-	if old == nil {
+	if err := tr.applyPatch(ctx, t, s, file); !errors.Is(err, errBaseLost) {
 		return err
 	}
 
-	err = tr.renameNew(ctx, old.Path, t.Steps[i].Path)
-	if errors.Is(err, errRaced) {
-		return nil
+	// The edited file must not appear under the new names as the job's work. It still has its old ones.
+	for _, k := range s.Patch.Linked {
+		t.Steps[k].done = true
+		t.addConflict(t.Steps[k].Path, "")
 	}
-	return ignoreMissing(err)
+	return tr.discard(ctx, slots...)
 }
 
-// takeBase takes the name from the base of patch k, if that is unchanged. It returns the base as it is afterwards.
-func (tr *tree) takeBase(ctx context.Context, t *txn, k int) (*entry, error) {
-	p := &t.Patches[k]
-	base, err := tr.statExisting(ctx, t.joinIndexed(baseKind, k))
-	if err != nil {
-		return nil, err
+// patchNamed applies a patch that goes through the name, and reports whether that has completed the step.
+func (tr *tree) patchNamed(ctx context.Context, t *txn, s *step, found *entry) (bool, error) {
+	if s.Patch == nil || s.Patch.Linked != nil {
+		return false, nil
 	}
 
-	named, err := tr.stat(ctx, t.Steps[p.From].Path)
-	if !base.isSameFile(named) || base.version != p.Version {
-		return base, err
+	err := tr.applyPatch(ctx, t, s, found)
+	switch {
+	case s.Patch.HasCopy && errors.Is(err, errBaseLost):
+		return false, nil
+	case s.Patch.HasCopy && store.IsFull(err):
+		// No space is reserved for such a patch. The results count for more than a reader who has the file open.
+		t.dest.warn(fmt.Sprintf("no room to append to %q, so it is replaced; readers must open it again", s.Path))
+		return true, tr.rename(t.join(s.Slot), s.Path)
+	case err != nil:
+		return false, err
 	}
-
-	if err := tr.takeOut(ctx, t, p.From, named); err != nil {
-		return nil, err
-	}
-	return tr.statExisting(ctx, base.Path)
+	return true, tr.unlink(t.join(s.Slot))
 }
 
-// runPatch returns errDiffers if the owner has changed the base.
-func (tr *tree) runPatch(ctx context.Context, t *txn, k int, started bool) (patchState, error) {
-	p := &t.Patches[k]
-
-	// The patch would overwrite an edit, or hide it by setting the mtime. Without a name the file cannot be opened for
-	// one, neither now nor after a kill. The checks from here on are for descriptors that were open before.
-	base, err := tr.takeBase(ctx, t, k)
-	if err != nil {
-		return patchState{}, err
+// applyPatch gives a file its new contents and attributes durably. It returns errBaseLost if it is an edited one.
+func (tr *tree) applyPatch(ctx context.Context, t *txn, s *step, file *entry) error {
+	p := s.Patch
+	if file == nil || !file.Mode.IsRegular() {
+		return errBaseLost
 	}
-
-	if started {
-		err = tr.checkHalfPatched(ctx, t, k, base)
-	} else if base.version != p.Version {
-		err = errDiffers
-	}
-	if err != nil {
-		return patchState{}, err
-	}
-
-	// After a kill, the owner may have renamed or linked the file in order to keep it.
-	const ownLinks = 3 // the old file, the slot and the base
-	old, err := tr.stat(ctx, t.joinIndexed(oldKind, p.From))
-	if err != nil {
-		return patchState{}, err
-	}
-	isOurs := base.isSameFile(old) && base.links == ownLinks+p.StashedLinks
-
-	// A predecessor that was only paused still has the file open, and nothing can fence its next write. So that inode
-	// is given up, unless the lack of space would then prevent all recovery.
-	if !isOurs || started && t.recovering {
-		state, err := tr.patchCopy(ctx, t, p, base)
-		if !isOurs || !store.IsFull(err) {
-			return state, err
-		}
-	}
-
-	if !started {
-		if err := save(ctx, tr, t.joinIndexed(stateKind, k), patchState{}); err != nil {
-			return patchState{}, err
-		}
-	}
-	return tr.patchInPlace(ctx, t, p, base)
-}
-
-func (tr *tree) patchCopy(ctx context.Context, t *txn, p *patchStep, base *entry) (patchState, error) {
-	var result *entry
-	temp := base.Path + "-copy"
-	err := tr.replace(temp, func(name string) error {
-		if err := tr.assemble(ctx, name, base, p.Extents, p.New.Size); err != nil {
+	if file.version != p.Version {
+		if err := tr.checkHalfPatched(ctx, t, s, file); err != nil {
 			return err
 		}
+	}
 
-		acl, err := tr.readACL(base.Path, posix.XattrACLAccess)
-		if err != nil {
+	if t.recovering && len(p.Extents) > 0 {
+		if err := tr.noteReopened(ctx, t, file); err != nil {
 			return err
 		}
-		if err := tr.setGroup(name, base.Inode.GID); err != nil {
-			return err
-		}
-		if err := tr.setACL(name, posix.XattrACLAccess, acl); err != nil {
-			return err
-		}
+	}
 
-		result, err = tr.updateAttrs(ctx, name, p.New.Mode, p.New.Mtime)
+	if err := tr.setAttrs(file, file.Mode|0o600, file.Mtime); err != nil {
 		return err
-	})
+	}
+	f, err := tr.open(file.Path, unix.O_RDWR)
 	if err != nil {
-		return patchState{}, err
-	}
-
-	// The state must not be durable before the slot is.
-	if err := tr.rename(temp, t.join(t.Steps[p.To].Slot)); err != nil {
-		return patchState{}, err
-	}
-	return patchState{Applied: true, Base: base.version, New: result.version}, tr.syncDir(t.item.path())
-}
-
-func (tr *tree) patchInPlace(ctx context.Context, t *txn, p *patchStep, base *entry) (patchState, error) {
-	// Noting the start has taken two syncs, in which the owner may have written.
-	now, err := tr.statExisting(ctx, base.Path)
-	if err != nil {
-		return patchState{}, err
-	}
-	if now.version != base.version {
-		return patchState{}, errDiffers
-	}
-
-	// An earlier attempt may have set the new mode.
-	if err := tr.setAttrs(now, now.Mode|0o600, now.Mtime); err != nil {
-		return patchState{}, err
-	}
-
-	f, err := tr.open(base.Path, unix.O_RDWR)
-	if err != nil {
-		return patchState{}, err
+		return err
 	}
 	defer f.Close()
 
-	check := func(expected int64) error {
-		size, err := f.Seek(0, io.SeekEnd)
-		if err != nil {
-			return err
-		}
-		if size != expected {
-			return errDiffers
-		}
-		return t.checkHeld(ctx)
-	}
-	if err := tr.writeExtents(ctx, f, p.Extents, p.New.Size, check); err != nil {
-		return patchState{}, err
+	// The checks follow the open. So this is no newer file of a successor, and at most one write can come late. The
+	// extents are ascending, so a reader at the end of the file never finds a gap that is filled afterwards.
+	if err := tr.writeExtents(ctx, f, p.Extents, p.New.Size, func() error { return t.checkHeld(ctx) }); err != nil {
+		return err
 	}
 
 	// The mtime follows the sync, since NFS would change it again when it flushes.
-	result, err := tr.updateAttrs(ctx, base.Path, p.New.Mode, p.New.Mtime)
-	if err != nil {
-		return patchState{}, err
+	if err := tr.setMtime(file.Path, p.New.Mtime); err != nil {
+		return err
 	}
-	if result.Size != p.New.Size {
-		return patchState{}, errDiffers
+	if _, err := tr.updateAttrs(ctx, file.Path, p.New.Mode, p.New.Mtime); err != nil {
+		return err
 	}
-	return patchState{Applied: true, Base: result.version, New: result.version}, tr.syncFile(f)
+	return tr.syncFile(f)
 }
 
-// checkHalfPatched returns errDiffers if completing an interrupted patch would destroy a byte of the owner. The mtime
-// cannot tell, but each byte that the patch changes must be either the old or the new one. An edit elsewhere in the
-// file survives the patch, just as if it had been made afterwards.
-func (tr *tree) checkHalfPatched(ctx context.Context, t *txn, k int, base *entry) error {
-	p := &t.Patches[k]
-	smaller, larger := min(p.Old.Size, p.New.Size), max(p.Old.Size, p.New.Size)
-	if base.Size < smaller || base.Size > larger {
-		return errDiffers
-	}
+func (tr *tree) noteReopened(ctx context.Context, t *txn, file *entry) error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
 
-	f, err := tr.openSource(ctx, base.Path)
-	if err != nil {
+	var inodes []uint64
+	_, err := load(ctx, tr, reopenedFile, &inodes)
+	if ignoreDenied(err) != nil || slices.Contains(inodes, file.id().ino) {
 		return err
 	}
-	defer f.Close()
+	return save(ctx, tr, reopenedFile, append(inodes[max(len(inodes)-maxReopened, 0):], file.id().ino))
+}
 
-	reverse, err := tr.open(t.joinIndexed(reverseKind, k), unix.O_RDONLY)
-	if err != nil {
-		return err
+// checkHalfPatched returns errBaseLost unless an interrupted patch explains why a file lacks its old version. Days can
+// pass before a recovery, and patching a file that the user has put there meanwhile would leave neither version whole.
+func (tr *tree) checkHalfPatched(ctx context.Context, t *txn, s *step, file *entry) error {
+	p := s.Patch
+	if !t.recovering && !t.resumed || file.Size < min(p.OldSize, p.New.Size) || file.Size > max(p.OldSize, p.New.Size) {
+		return errBaseLost
 	}
-	defer reverse.Close()
 
-	compare := func(off int64, after []byte) error {
-		now, err := readPadded(f, off, len(after))
-		if err != nil {
-			return err
+	// Within the old size, a page is either old or new. Beyond it, a power failure can leave zeros.
+	check := func(page extent, have, want []byte) error {
+		if sum, ok := p.OldPages[page.Off]; ok && sum == crc32.Checksum(have, castagnoli) {
+			return nil
 		}
-		before, err := readPadded(reverse, off, len(after))
-		if err != nil {
-			return err
-		}
-
-		for i, b := range now {
-			if b != before[i] && b != after[i] {
-				return errDiffers
+		for i := range have {
+			if page.Off < p.OldSize || have[i] != want[i] && have[i] != 0 {
+				return errBaseLost
 			}
 		}
 		return nil
 	}
 
-	tail := extent{Off: smaller, Len: larger - smaller, Source: reverse.Name(), SourceOff: smaller}
-	for _, x := range append(tail.subtract(p.Extents), p.Extents...) {
-		if x.Off < base.Size {
-			if err := tr.scanExtent(ctx, x.clip(0, base.Size), f, compare); err != nil {
+	// An edit outside these extents survives the patch, just as if it had been made afterwards.
+	extents := p.Extents
+	if p.HasCopy {
+		extents = []extent{{Len: p.New.Size, Source: t.join(s.Slot)}}
+	}
+	for _, x := range extents {
+		for _, part := range []extent{x.clip(0, p.OldSize), x.clip(p.OldSize, file.Size)} {
+			if err := comparePages(ctx, tr, file.Path, part, check); err != nil {
 				return err
 			}
 		}

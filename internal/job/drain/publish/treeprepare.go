@@ -30,11 +30,12 @@ type preparation struct {
 	t    *txn
 	plan *plan
 
-	area   inheritedAttrs
-	coarse bool              // the file system keeps mtimes in seconds, as Lustre does
-	places map[string]*place // for each directory
-	users  map[inodeID]int   // the number of sources that are made from an inode
-	growth int64             // of patched files, in bytes; guarded by t.mu
+	area     inheritedAttrs
+	coarse   bool              // the file system keeps mtimes in seconds, as Lustre does
+	places   map[string]*place // for each directory
+	users    map[inodeID]int   // the number of sources that are made from an inode
+	names    map[inodeID][]int // the steps that have found an inode, and expected it
+	reopened []uint64          // see reopenedFile
 
 	grouping  sync.Mutex
 	groupDirs map[inheritedAttrs]string // see findGroupDir
@@ -53,6 +54,7 @@ func (tr *tree) prepare(ctx context.Context, t *txn, plan *plan) error {
 		return err
 	}
 
+	// What the permissions would refuse after the record is refused now, while nothing has changed.
 	for i := range t.Steps {
 		s := &t.Steps[i]
 		if t.Exact || t.mayDestroy(s, plan.found[i]) {
@@ -66,16 +68,15 @@ func (tr *tree) prepare(ctx context.Context, t *txn, plan *plan) error {
 		}
 	}
 
-	for _, s := range plan.sources {
-		if s.origin != nil {
-			p.users[s.origin.id()]++
-		}
+	if err := p.countUsers(ctx); err != nil {
+		return err
 	}
 
 	err := forEach(ctx, len(plan.sources), func(i int) error { return p.prepareFile(ctx, plan.sources[i]) })
 	if err != nil {
 		return err
 	}
+	p.markReused()
 	if err := p.reserveSpace(ctx); err != nil {
 		return err
 	}
@@ -91,6 +92,45 @@ func (tr *tree) prepare(ctx context.Context, t *txn, plan *plan) error {
 		return err
 	}
 	return tr.syncDir(t.item.path())
+}
+
+// countUsers finds out who else depends on the inodes that could be reused or patched.
+func (p *preparation) countUsers(ctx context.Context) error {
+	p.names = map[inodeID][]int{}
+	for i, found := range p.plan.found {
+		if found.hasVersion(p.t.Steps[i].Old) {
+			p.names[found.id()] = append(p.names[found.id()], i)
+		}
+	}
+
+	for _, s := range p.plan.sources {
+		if s.origin != nil {
+			p.users[s.origin.id()]++
+		}
+		if s.delta != nil && s.delta.base.Path != s.from {
+			p.users[s.delta.base.id()]++
+		}
+	}
+
+	// Another user's list is about that user's files, which are not patched.
+	_, err := load(ctx, p.tree, reopenedFile, &p.reopened)
+	return ignoreDenied(err)
+}
+
+// markReused goes by versions, since sshfs shows neither link counts nor which names belong to one inode.
+func (p *preparation) markReused() {
+	isReused := map[string]bool{}
+	for _, s := range p.plan.sources {
+		if p.canReuse(s) {
+			isReused[s.origin.version] = true
+		} else if patch := p.t.Steps[s.steps[0]].Patch; patch != nil {
+			isReused[patch.Version] = true
+		}
+	}
+
+	for i, s := range p.t.Steps {
+		p.t.Steps[i].Reused = isReused[s.Old]
+	}
 }
 
 // chooseSlot puts an entry of a new directory into the slot of that, so that one rename installs them all.
@@ -196,6 +236,20 @@ func (p *preparation) prepareFile(ctx context.Context, s *source) error {
 		s.Mtime -= posix.Time(s.Mtime.Time().Nanosecond())
 	}
 
+	if !p.canReuse(s) && p.shouldPatch(s) {
+		isPatched, err := p.preparePatch(ctx, s)
+		if isPatched && err == nil {
+			return nil
+		}
+		if hasVanished(err) {
+			p.plan.addStale(s.delta.base.Path)
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+	}
+
 	slot := t.join(t.Steps[first].Slot)
 	filled, err := p.fillSlot(ctx, s, slot)
 	if isPublic(s.from) || IsStashed(s.from) {
@@ -216,11 +270,7 @@ func (p *preparation) prepareFile(ctx context.Context, s *source) error {
 
 	for _, i := range s.steps {
 		step := &t.Steps[i]
-		step.Stays = filled.isSameFile(p.plan.found[i])
 		step.New = filled.version
-		if s.verbatim {
-			step.New = s.Base.Version // an edit through another link is still the owner's
-		}
 
 		if i != first {
 			if err := p.linkOrCopy(ctx, filled, t.join(step.Slot)); err != nil {
@@ -231,33 +281,30 @@ func (p *preparation) prepareFile(ctx context.Context, s *source) error {
 	return nil
 }
 
+// canReuse reports whether s is its base under other names. An old version is never linked, since an edit of the file
+// that an undo has brought back would change it.
+func (p *preparation) canReuse(s *source) bool {
+	return s.origin != nil && s.Staged == "" && len(s.extents) == 0 && p.users[s.origin.id()] == 1 &&
+		s.origin.attrs() == attrs{Mode: s.Mode, Mtime: s.Mtime, Size: s.Size} &&
+		(s.old == nil || isPublic(s.from) && s.origin.links == uint64(len(s.steps)))
+}
+
 // fillSlot takes the cheapest way that changes no file of the destination, and returns the slot's entry.
 func (p *preparation) fillSlot(ctx context.Context, s *source, slot string) (*entry, error) {
 	isSoleUser := s.origin != nil && p.users[s.origin.id()] == 1
-	wanted := attrs{Mode: s.Mode, Mtime: s.Mtime, Size: s.Size}
-
-	switch {
-	case s.verbatim, s.Staged == "" && isSoleUser && len(s.extents) == 0 && s.origin.attrs() == wanted:
-		s.origin.Mode = s.Mode // for a copy; an interrupted openSource may have left a kept file readable
+	if p.canReuse(s) {
 		if err := p.linkOrCopy(ctx, s.origin, slot); err != nil {
 			return nil, err
 		}
 		return p.statExisting(ctx, slot)
-
-	case isSoleUser && p.canPatch(s):
-		err := p.link(s.from, slot)
-		if err == nil {
-			return s.origin, p.preparePatch(ctx, s, slot)
-		}
-		if !cannotLink(err) {
-			return nil, err
-		}
 	}
 
 	err := p.createSlot(ctx, slot, path.Dir(s.Names[0].Path), s.Mode, func(name string, mayLink bool) error {
 		switch {
 		case s.origin == nil:
 			return p.createNode(name, s.Mode, s.data)
+		case !s.origin.Mode.IsRegular():
+			return p.copyNode(ctx, s.origin, name)
 		case mayLink && s.Staged != "" && isSoleUser && s.origin.links <= 1:
 			return p.linkOrCopy(ctx, s.origin, name)
 		}
@@ -271,11 +318,13 @@ func (p *preparation) fillSlot(ctx context.Context, s *source, slot string) (*en
 
 // initFile sets the attributes of a new inode.
 func (p *preparation) initFile(ctx context.Context, s *source, slot string) (*entry, error) {
-	name := p.t.Steps[s.steps[0]].Path
-
 	// The group bits of a file with an ACL are its mask. Without that ACL they would become rights of the group.
-	if old := p.plan.found[s.steps[0]]; old != nil && old.Mode.IsRegular() && s.Mode.IsRegular() {
-		acl, err := p.readACL(name, posix.XattrACLAccess)
+	old := p.plan.found[s.steps[0]]
+	if old == nil && s.old != nil {
+		old = s.origin
+	}
+	if old != nil && old.Mode.IsRegular() && s.Mode.IsRegular() {
+		acl, err := p.readACL(old.Path, posix.XattrACLAccess)
 		if acl != "" {
 			err = p.setACL(slot, posix.XattrACLAccess, acl)
 		}
@@ -301,7 +350,13 @@ func (tr *tree) updateAttrs(ctx context.Context, name string, mode fs.FileMode, 
 }
 
 func (p *preparation) reserveSpace(ctx context.Context) error {
-	size := minReserve + reservePerName*int64(len(p.t.Steps)+len(p.t.Dirs)) + p.growth
+	var growth int64
+	for _, s := range p.t.Steps {
+		if s.Patch != nil && !s.Patch.HasCopy {
+			growth += s.Patch.growth
+		}
+	}
+	size := minReserve + reservePerName*int64(len(p.t.Steps)+len(p.t.Dirs)) + growth
 
 	// The patched files themselves cannot be extended yet, since that would change their mtimes.
 	return p.createFile(p.t.join(reserveFile), func(f *os.File) error {
@@ -314,7 +369,7 @@ func (p *preparation) reserveSpace(ctx context.Context) error {
 
 		// Many network file systems cannot allocate space. Yet that is where a growing file meets its quota: the patch
 		// fits once, but not twice, and the file would stay half patched.
-		if p.growth == 0 {
+		if growth == 0 {
 			return nil
 		}
 		return p.fillReserve(ctx, f, size)

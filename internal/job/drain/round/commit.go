@@ -67,7 +67,6 @@ func (r *Round) Commit(ctx context.Context) error {
 		for i, p := range parts {
 			p.hasPublished = p.hasPublished || len(results[i].Versions) > 0
 			p.hasMovedOn = p.hasMovedOn || !hasFailed
-			p.hasKept = p.hasKept || hasFailed && results[i].Kept
 			if p.stageOut != nil {
 				p.recordStageOut(results[i])
 				e.recordConflicts(p.output, results[i])
@@ -143,7 +142,8 @@ func (r *Round) handleRefusal(ctx context.Context, err error) error {
 		}
 	}
 
-	if isStale {
+	full, isFull := errors.AsType[*publish.FullError](err)
+	if isStale || isFull && full.Dest.MakeRoom(ctx, 1) {
 		return fmt.Errorf("%w: %w", ErrRetry, err)
 	}
 	return err

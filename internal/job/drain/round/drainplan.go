@@ -38,6 +38,7 @@ func (e *Engine) planDrain(p *part) (err error) {
 		if drained.Base != nil && f.Size > 0 {
 			f.Base = convertName(*drained.Base)
 		}
+		f.Earlier = store.Escape(drained.FindEarlier())
 		if f.Target != "" {
 			e.checkLink(p.output, path.Join(p.spec.Path, drained.Names[0].Path), f.Target)
 		}

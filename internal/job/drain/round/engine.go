@@ -101,7 +101,6 @@ type output struct {
 	lost map[string]lostFile // by path at the destination; each attempt of the last round starts it afresh
 
 	hasPublished bool // any file
-	hasKept      bool // any file that an undo of Engine.undoSet brings back
 
 	recopies   []string // see publish.Transaction
 	hasMovedOn bool     // by a commit from before any failure, so the sets of predecessors are out of date

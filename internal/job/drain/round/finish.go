@@ -32,8 +32,9 @@ const (
 	// pollInterval is the pause before the last round looks again at nodes or clients for which it waits.
 	pollInterval = 500 * time.Millisecond
 	// maxRepeats bounds the repetitions of the last round for each destination. A repetition follows a fault or an edit
-	// at the destination, and reuses what has been staged. A few should therefore suffice.
-	maxRepeats = 5
+	// at the destination, and reuses what has been staged. A few should therefore suffice, beside one for each
+	// directory of old versions or survivors that gives way on a full disk.
+	maxRepeats = 12
 )
 
 var (
@@ -403,7 +404,8 @@ func (l *lastRound) salvage(ctx context.Context, cause error) {
 		switch {
 		case p.dest == nil || errors.Is(cause, publish.ErrSuperseded):
 		case l.pending != nil:
-			p.addNotice("publishing was interrupted; a salvage run completes it, and so does " + command)
+			p.addNotice("publishing was interrupted, so old and new files may be mixed; remove the cause, and then " +
+				"make a salvage run or run " + command)
 		case l.round == nil || p.isEmpty() && len(p.problems) == 0:
 		case !l.round.isPrepared || errors.Is(cause, snapshot.ErrBroken) || ctx.Err() != nil:
 			p.addNotice("nothing was published; what has been copied is kept for a salvage run, or for " + command)
@@ -446,7 +448,7 @@ func (l *lastRound) summarize(ctx context.Context) (result Result) {
 
 	for _, p := range l.all {
 		// What earlier failures have kept is obsolete once a job has got further. Old sets that stay take only space.
-		if p.result.Failure == nil && l.options.Job != "" {
+		if p.dest != nil && l.pending == nil && l.options.Job != "" {
 			_ = p.dest.Expire(ctx, hasSucceeded && p.hasPublished)
 		}
 
@@ -466,13 +468,13 @@ func (l *lastRound) summarize(ctx context.Context) (result Result) {
 
 // reportKept names the sets with which the user can go back from the end of a failed job.
 func (l *lastRound) reportKept(ctx context.Context) {
-	kept := map[*part][]publish.Set{}
+	kept := map[*part][]publish.Kept{}
 	for _, p := range l.all {
 		if p.dest == nil {
 			continue
 		}
 		if sets, err := p.dest.ListOwnKept(ctx); err == nil {
-			kept[p] = slices.DeleteFunc(sets, func(s publish.Set) bool {
+			kept[p] = slices.DeleteFunc(sets, func(s publish.Kept) bool {
 				return p.hasMovedOn && s.ID != l.undoSet
 			})
 		}
@@ -481,13 +483,13 @@ func (l *lastRound) reportKept(ctx context.Context) {
 	states := l.listEarlierStates(kept)
 	for _, p := range l.all {
 		has := func(id string) bool {
-			return slices.ContainsFunc(kept[p], func(s publish.Set) bool { return s.ID == id })
+			return slices.ContainsFunc(kept[p], func(s publish.Kept) bool { return s.ID == id })
 		}
 
 		// A destination that lacks a set has not changed during it, and reaches the same snapshot through its next one.
 		// That includes a set of new files alone, which would otherwise be mixed with the older state of the others.
 		id := ""
-		if p.hasKept || has(l.undoSet) {
+		if has(l.undoSet) {
 			id = l.undoSet
 		}
 		for _, state := range states {
@@ -505,15 +507,15 @@ func (l *lastRound) reportKept(ctx context.Context) {
 }
 
 // listEarlierStates returns the IDs of the sets that are worth undoing at any destination, newest first.
-func (l *lastRound) listEarlierStates(kept map[*part][]publish.Set) (ids []string) {
-	if slices.ContainsFunc(l.all, func(p *part) bool { return p.hasKept }) {
+func (l *lastRound) listEarlierStates(kept map[*part][]publish.Kept) (ids []string) {
+	sets := slices.Concat(slices.Collect(maps.Values(kept))...)
+	if slices.ContainsFunc(sets, func(s publish.Kept) bool { return s.ID == l.undoSet && s.HasReplaced }) {
 		ids = append(ids, l.undoSet)
 	}
 
 	// The last good state may be older than undoSet: forced rounds may have replaced it, or a predecessor that was
 	// killed before it could name its set.
-	sets := slices.Concat(slices.Collect(maps.Values(kept))...)
-	slices.SortFunc(sets, func(a, b publish.Set) int { return b.Time.Compare(a.Time) })
+	slices.SortFunc(sets, func(a, b publish.Kept) int { return b.Time.Compare(a.Time) })
 	for _, set := range sets {
 		if set.ID != l.undoSet && !slices.Contains(ids, set.ID) {
 			ids = append(ids, set.ID)

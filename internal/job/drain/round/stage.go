@@ -14,6 +14,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -255,12 +256,25 @@ func (r *Round) Stage(ctx context.Context) error {
 	defer e.turn.Release(1)
 
 	for _, p := range r.parts {
-		if e.hasNewLoss(ctx, p) {
+		if p.makeRoom(ctx) || e.hasNewLoss(ctx, p) {
 			return ErrRetry
 		}
 	}
 	r.isStaged = true
 	return nil
+}
+
+// makeRoom lets old versions and survivors give way to the files that did not fit, and reports whether any have.
+func (p *part) makeRoom(ctx context.Context) bool {
+	var bytes int64
+	for i, f := range p.owners {
+		if store.IsFull(f.err) {
+			bytes += p.items[i].Len
+		}
+	}
+
+	// Some space was left, and a set that goes needlessly may have the last good checkpoint. A retry asks again.
+	return bytes > 0 && p.dest.MakeRoom(ctx, bytes/2)
 }
 
 var errMoved = errors.New("the destination has been moved or replaced while in use; move it back")

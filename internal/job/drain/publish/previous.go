@@ -1,0 +1,288 @@
+package publish
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"path"
+	"slices"
+
+	"github.com/benchfs/benchfs/internal/job/manifest"
+	"github.com/benchfs/benchfs/internal/job/store"
+)
+
+// A set holds the old versions of what the transactions with one [Transaction.Keep] have replaced or removed. They are
+// plain files under their own paths, in one directory of the work area. Only the first version of each path is kept,
+// so a set does not grow while a job rewrites the same files.
+
+// keptFile, in the directory of a transaction, says that its old versions have been dealt with.
+const keptFile = "kept"
+
+// set is the index of such a directory.
+type set struct {
+	First, Last string // the ids of its transactions
+	InS3        bool
+	Files       map[string]*oldFile
+	Dirs        map[string]dirStep // as first seen
+
+	item item
+}
+
+// oldFile is what a path had before a set. Its Version is None if the path was unused.
+type oldFile struct {
+	manifest.Entry
+	Header   map[string]string // in S3, where it has the attributes
+	Now      string            // the version that the last transaction has left at the path
+	NowSums  manifest.Sums
+	Recorded *manifest.Entry // of the manifest, which may have attributes that the storage cannot keep
+
+	// The old contents are the first Size bytes of Copy, or of the file at the path if that has only been appended to.
+	// With neither, they are lost.
+	Copy     Name
+	Appended bool
+	Doubtful bool // the file has also changed in ways that no set has seen, so only Sums can vouch for those bytes
+}
+
+func newSet(it item) *set {
+	return &set{item: it, Files: map[string]*oldFile{}, Dirs: map[string]dirStep{}}
+}
+
+// locateIndex returns the one path in a set that no old version can have.
+func (s *set) locateIndex() string { return s.item.dir() + "/" + store.WorkDir }
+
+// loadSet returns an empty set if there is no index.
+func loadSet(ctx context.Context, b backend, it item) (*set, error) {
+	s := newSet(it)
+	_, err := load(ctx, b, s.locateIndex(), s)
+	return s, err
+}
+
+// addFile notes a change of a path that follows those that s has.
+func (s *set) addFile(later *oldFile) {
+	f := s.Files[later.Path]
+	if f == nil {
+		s.Files[later.Path] = later
+		return
+	}
+
+	if f.Appended {
+		f.Doubtful = f.Doubtful || later.Doubtful || f.Now != later.Version
+		f.Appended = later.Copy.Path == "" // if it has been purged, the job may have put it back
+		f.Doubtful = f.Doubtful || f.Appended && !later.Appended
+		f.Copy = later.Copy
+	}
+	f.Now = later.Now
+	f.NowSums = later.NowSums
+}
+
+func (s *set) addDir(d dirStep) {
+	if _, seen := s.Dirs[d.Path]; !seen {
+		s.Dirs[d.Path] = d
+	}
+}
+
+// nameCopy returns where to keep the old version of a path. That is under a hash if the key would be too long, or if
+// the user has turned a file into a directory, or the reverse, since the set began.
+func (s *set) nameCopy(b backend, name string) string {
+	own := s.item.dir() + "/" + name
+	isUsable := b.checkName(own) == nil && !s.Dirs[name].Existed
+	for dir := path.Dir(name); dir != "."; dir = path.Dir(dir) {
+		isUsable = isUsable && (s.Files[dir] == nil || s.Files[dir].Copy.Path == "")
+	}
+
+	if isUsable {
+		return own
+	}
+	return fmt.Sprintf("%s-%x", s.locateIndex(), sha256.Sum256([]byte(name)))
+}
+
+func (t *txn) setItem() item { return item{role: roleSet, job: t.item.job, id: t.Keep} }
+
+// keepOldVersions precedes all changes of files. It follows the record because a copy may outlast the time that a
+// terminated job has left; a recovery then completes it, and the job's last results are not lost.
+func (t *txn) keepOldVersions(ctx context.Context) error {
+	if t.Keep == "" {
+		return nil
+	}
+
+	// Once a step may have run, the destination no longer shows the old versions. The index cannot tell that, since
+	// the set may have given way to those very steps.
+	if isDone, err := load(ctx, t.backend, t.join(keptFile), new(bool)); isDone || err != nil {
+		return err
+	}
+
+	err := t.extendSet(ctx)
+	for t.mayMakeRoom(err) && t.dest.makeRoom(ctx, 1, t.setItem()) {
+		err = t.extendSet(ctx)
+	}
+	if t.mayMakeRoom(err) {
+		// A part of a set would let an undo mix two states.
+		t.dest.warn("there is no room to keep the old versions of what this job replaces, so that cannot be undone")
+		err = t.dest.removeKept(ctx, t.setItem())
+	}
+	if err != nil {
+		return err
+	}
+	return save(ctx, t.backend, t.join(keptFile), true)
+}
+
+func (t *txn) extendSet(ctx context.Context) error {
+	s, err := loadSet(ctx, t.backend, t.setItem())
+	if err != nil || s.Last == t.item.id {
+		return err
+	}
+	if err := save(ctx, t.backend, s.item.path(), true); err != nil {
+		return err
+	}
+	if err := t.create(ctx, s.item); err != nil {
+		return err
+	}
+
+	found := make([]*entry, len(t.Steps))
+	err = forEach(ctx, len(t.Steps), func(i int) (err error) {
+		if t.findParent(t.Steps[i].Path).Existed {
+			found[i], err = t.stat(ctx, t.Steps[i].Path)
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+
+	files, copies := t.planOldVersions(s, found)
+	if err := t.duplicate(ctx, t, copies); err != nil {
+		return err
+	}
+
+	// The manifest still describes the old versions. Without it, an undo only lacks their checksums.
+	recorded, _ := t.dest.ReadManifest(ctx)
+
+	versions := map[string]string{}
+	for _, c := range copies {
+		versions[c.to] = c.version
+	}
+	for _, f := range files {
+		f.Copy.Version = versions[f.Copy.Path]
+		if f.Copy.Version == None {
+			f.Copy = Name{}
+		}
+		if e, ok := recorded[f.Path]; ok && e.Version == f.Version && (t.tree == nil || e.StoredMode == f.Mode) {
+			e.Origin = manifest.Origin{}
+			f.Recorded = &e
+			f.Sums = e.Sums
+			if e.LinkGroup != "" {
+				f.LinkGroup = cmp.Or(f.LinkGroup, e.LinkGroup+e.Version)
+			}
+		}
+		s.addFile(f)
+	}
+	for _, d := range t.Dirs {
+		if d.Existed || d.Create && !t.isRecopy(d.Path) {
+			s.addDir(d)
+		}
+	}
+
+	if s.First == "" {
+		s.First = t.item.id
+	}
+	s.Last = t.item.id
+	s.InS3 = t.dest.location.IsS3()
+	return t.saveSet(ctx, s)
+}
+
+// planOldVersions takes what is at the path of each step. It does no I/O.
+func (t *txn) planOldVersions(s *set, found []*entry) (files []*oldFile, copies []*duplication) {
+	// An old version may be a link only if its inode loses all its other names. Otherwise an edit or a patch through
+	// one of those would change it too.
+	lostNames := map[inodeID]uint64{}
+	for i, e := range found {
+		if step := &t.Steps[i]; t.mayDestroy(step, e) && !step.Reused {
+			lostNames[e.id()]++
+		}
+	}
+
+	for i, e := range found {
+		step := &t.Steps[i]
+		earlier := s.Files[step.Path]
+		f := &oldFile{Entry: manifest.Entry{Path: step.Path, Version: step.Old}}
+		if !e.isFile() {
+			// If a file was expected, it has been purged. Its version stays, so no undo takes the path for a new one.
+			if earlier != nil || !t.isRecopy(step.Path) {
+				files = append(files, f)
+			}
+			continue
+		}
+
+		f.Entry = manifest.Entry{Path: e.Path, Mode: e.Mode, Mtime: e.Mtime, Size: e.Size, Version: e.version}
+		f.Header = e.header
+		if e.links > 1 {
+			f.LinkGroup = fmt.Sprint(e.id(), e.version)
+		}
+		if e.version == step.Old {
+			f.Sums = step.OldSums
+			f.Appended = step.Appends
+		}
+		files = append(files, f)
+
+		if !f.Appended && (earlier == nil || earlier.Appended) {
+			f.Copy.Path = s.nameCopy(t.backend, e.Path)
+			copies = append(copies, &duplication{from: e, to: f.Copy.Path, mustCopy: e.links != lostNames[e.id()]})
+		}
+	}
+	return files, copies
+}
+
+// isRecopy reports whether name or one of its ancestors is among r.Recopies.
+func (r *record) isRecopy(name string) bool {
+	for ; name != "."; name = path.Dir(name) {
+		if _, found := slices.BinarySearch(r.Recopies, name); found {
+			return true
+		}
+	}
+	return false
+}
+
+// noteNewVersions follows the steps. It tells an undo what to expect, which in S3 is known only now.
+func (t *txn) noteNewVersions(ctx context.Context) error {
+	if t.Keep == "" {
+		return nil
+	}
+	s, err := loadSet(ctx, t.backend, t.setItem())
+	if err != nil || s.Last != t.item.id {
+		return err
+	}
+
+	for _, step := range t.Steps {
+		if f := s.Files[step.Path]; f != nil {
+			f.Now = step.New
+			f.NowSums = ""
+		}
+	}
+	for _, e := range t.Entries {
+		if f := s.Files[e.Path]; f != nil {
+			f.NowSums = e.Sums
+		}
+	}
+
+	// If an undo gives an edited file its own name back, the conflict name can go.
+	for _, c := range t.conflicts {
+		if f := s.Files[c.Path]; f != nil && c.SavedAs != "" && f.Copy.Path != "" {
+			saved, err := t.stat(ctx, c.SavedAs)
+			if err != nil {
+				return err
+			}
+			if saved.hasVersion(f.Version) {
+				s.addFile(&oldFile{Entry: manifest.Entry{Path: c.SavedAs}, Now: saved.version})
+			}
+		}
+	}
+	return t.saveSet(ctx, s)
+}
+
+func (t *txn) saveSet(ctx context.Context, s *set) error {
+	if err := t.checkHeld(ctx); err != nil {
+		return err
+	}
+	return save(ctx, t.backend, s.locateIndex(), s)
+}
