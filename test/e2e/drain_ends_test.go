@@ -142,22 +142,32 @@ func testKilledStageOut(j *endingJob) {
 
 // The second job runs while the first one's command does, which then tries to overwrite its result.
 func testTwoLiveJobs(j *endingJob) {
-	j.startScript("", j.drainFlag(), `cd out; echo first >f; benchfs drain wait; trap 'echo late >f; exit 0' TERM
+	j.runScript(0, j.drainFlag(), "echo restored >out/r")
+	j.startScript("PBS_JOBID=17", j.drainFlag(), `cd out; echo first >f; benchfs drain wait
+		trap 'echo late >f; exit 0' TERM
 		echo started; await "[ -e $H/second ]"; benchfs drain wait || :; set +x; while :; do sleep 0.1 || :; done`)
 	j.awaitOutput("\nstarted")
 	second := &localJob{t: j.t, dir: j.t.TempDir()}
-	second.runScript(0, j.drainFlag(), "grep first out/f; echo second >out/f")
+	second.startScript("PBS_JOBID=18", j.drainFlag(), "grep first out/f; echo second >out/f")
+	second.wait(0)
+	second.expect("log", "from job 17 (process ")
 
 	sh(j.t, j.dir, "touch second")
 	j.wait(1)
 	j.expect("log", "no longer holds its destination")
-	j.expectFiles("f=second")
+	j.expect("log", "job 18 (process ")
+	if log := j.read("log"); strings.Count(log, "--salvage") != 1 {
+		j.t.Errorf("want one salvage command:\n%s", log)
+	}
 
+	// The destination itself is refused, and the printed command works as it is.
 	salvage := j.findSalvageCommand()
-	j.run(1, salvage)
-	j.expectFiles("f=second")
-	j.run(0, strings.Replace(salvage, j.drainFlag(), "--stage-out rescued:/out", 1))
-	j.expect("rescued/f", "late")
+	start, diverted, _ := strings.Cut(salvage, "--stage-out ")
+	j.run(1, start+j.drainFlag())
+	j.expectFiles("f=second r=restored")
+	j.run(0, salvage)
+	j.dst, _, _ = strings.Cut(diverted, ":/out")
+	j.expectFiles("f=late r=restored")
 }
 
 // keepBuffered is the environment of a job whose mount flushes only when it must.

@@ -113,8 +113,8 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 	f.StringArrayVar(&v.attachFill, "attach-fill", nil, fillHelp)
 	f.IntVar(&v.job.AttachRequests, "attach-requests", 0,
 		"make at most `N` requests to a source at a time (default 64, and more while that is faster)")
-	f.DurationVar(&v.job.DrainInterval, "drain-interval", drain.DefaultInterval,
-		"how long the drain waits for a pause in the writing")
+	f.DurationVar(&v.job.DrainInterval, "drain-interval", 0,
+		"update DST at most this often (default: after each save, or about once a minute)")
 	f.StringVar(&v.drainLimit, "drain-limit", "", "drain at most `SIZE` per second during the command, such as 200M")
 	f.StringArrayVar(&v.stageIn, "stage-in", nil,
 		"copy `SRC` in before the command; repeatable; see 'benchfs stage --help'")
@@ -254,7 +254,7 @@ func (v *runCmd) validate() error {
 		return app.Usagef("--attach-fill needs --attach or --drain")
 	case v.drainLimit != "" && len(v.drain) == 0:
 		return app.Usagef("--drain-limit needs --drain")
-	case j.DrainInterval < drain.MinInterval:
+	case v.given("drain-interval") && j.DrainInterval < drain.MinInterval:
 		return app.Usagef("--drain-interval must be at least %v, got %v", drain.MinInterval, j.DrainInterval)
 	// Zero passes in spite of the message, since it stands for a flag that was not given.
 	case v.nodes < 0:

@@ -16,8 +16,8 @@
 // # Outline
 //
 // [Drainer.Run] has one goroutine for the rounds. Five others observe the job, exchange messages with waiters, release
-// files as package space advises, check that no other job has taken a destination, and warn. They are separate because
-// each can hang on something that the others must outlive: a mount, the leader or the destination.
+// files as package space advises, drop the stashed copies that are no longer needed, and warn. They are separate
+// because each can hang on something that the others must outlive: a mount, the leader or the destination.
 //
 // The last round is not made here, but by [round.Engine.Finish] once the job's mounts have been finalized.
 package drain

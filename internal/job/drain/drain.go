@@ -24,8 +24,8 @@ import (
 )
 
 const (
-	// DefaultInterval is the default of [Options].Interval. Most saves are shorter, and thus never get a snapshot,
-	// while a job that is never quiet loses little.
+	// DefaultInterval is how long a drain without an [Options].Interval waits for a pause. Most saves are shorter, and
+	// thus never get a snapshot, while a job that is never quiet loses little.
 	DefaultInterval = time.Minute
 	// MinInterval is the least sensible [Options].Interval, about the time that a small round takes.
 	MinInterval = 100 * time.Millisecond
@@ -37,23 +37,35 @@ const (
 	maxRetryDelay = 10 * time.Second
 	// maxFailures is how many rounds in a row may fail before a waiter does. Their delays add up to 4 s.
 	maxFailures = 5
-	// ownerPeriod is how often the destinations are checked for another job. Fencing is what protects that job; this
-	// only bounds how long an idle one computes in vain.
-	ownerPeriod = 5 * time.Second
+	// tidyPeriod is how often stashed files are checked for whether they are still needed.
+	tidyPeriod = 5 * time.Second
 )
 
 // Options are the settings of a [Drainer].
 type Options struct {
-	Interval    time.Duration // the longest time between snapshots of a busy directory; 0 means the default
+	// Interval is the least time between rounds, except for those that a waiter or a full disk needs. It is also how
+	// long the drain waits for a pause. With 0, each save is published promptly.
+	Interval time.Duration
+
+	IsMetered   bool          // a destination charges for requests
 	BytesPerSec int64         // the limit that the engine was given, or 0
 	Outage      time.Duration // for which a node, mount or S3 server that is away may keep writers waiting for space
 	Warn        func(string)  // gets a line for the user; required
 }
 
+func (o Options) chooseSpacing() timing.Spacing {
+	switch {
+	case o.Interval > 0:
+		return timing.Strict
+	case o.IsMetered:
+		return timing.Metered
+	}
+	return timing.Prompt
+}
+
 // engine is the part of [round.Engine] that the loop needs. Tests put hours of a simulated job behind it.
 type engine interface {
 	Observe(context.Context) (snapmeta.Activity, error)
-	CheckOwner(context.Context) error
 	AcceptLosses(context.Context) error
 	Yield(context.Context, time.Duration) error
 	Tidy(context.Context)
@@ -133,12 +145,20 @@ func newDrainer(box mailbox, e engine, c cluster, o Options) *Drainer {
 		waiters: newWaiters(box),
 		warn:    o.Warn,
 		wake:    make(chan struct{}, 1),
-		policy:  timing.New(time.Now(), cmp.Or(o.Interval, DefaultInterval)),
+		policy:  timing.New(time.Now(), cmp.Or(o.Interval, DefaultInterval), o.chooseSpacing()),
 		monitor: newMonitor(time.Now(), o.BytesPerSec),
 		space:   spaceState{maxOutage: o.Outage, listAt: map[placement.TargetID]time.Time{}},
 
 		roundEnded: make(chan struct{}, 1),
 	}
+}
+
+// Hurry lets rounds follow promptly whatever the options say, since the job may be killed before its last round. It may
+// be called at any time.
+func (d *Drainer) Hurry() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.policy.Hurry()
 }
 
 // Status may be called at any time.
@@ -154,10 +174,8 @@ func (d *Drainer) Status() Status {
 
 // Run drains until ctx ends, and then returns nil. A round from between two saves is completed first, unless abort
 // ends too. Failures are reported and retried, except that Run returns [publish.ErrSuperseded] if another job has taken
-// a destination.
+// a destination, or if that is the cause of abort.
 func (d *Drainer) Run(ctx, abort context.Context) error {
-	abort, stop := context.WithCancelCause(abort)
-	defer stop(nil)
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	context.AfterFunc(abort, cancel)
@@ -172,11 +190,7 @@ func (d *Drainer) Run(ctx, abort context.Context) error {
 		tasks.Go(func() { d.waiters.serve(background, d.wake) })
 	}
 	tasks.Go(func() {
-		for backoff.Sleep(background, ownerPeriod) {
-			// Any other error will show in the next round.
-			if err := d.engine.CheckOwner(background); errors.Is(err, publish.ErrSuperseded) {
-				stop(err)
-			}
+		for backoff.Sleep(background, tidyPeriod) {
 			d.engine.Tidy(background)
 		}
 	})
@@ -310,7 +324,8 @@ func (d *Drainer) runRound(ctx, abort context.Context, req request) (committed b
 	d.observe(ctx)
 	d.takeInventory(start, r)
 	d.mu.Lock()
-	reason := d.policy.Begin(time.Now(), req.isOpen() || d.adviseLocked().Publish)
+	reason := d.policy.Begin(start, time.Now(), req.isOpen() || d.adviseLocked().Publish)
+	wasWriting := !req.isOpen() && !d.policy.IsQuiet()
 	d.mu.Unlock()
 	if reason == timing.None {
 		r.Close(abort)
@@ -325,13 +340,19 @@ func (d *Drainer) runRound(ctx, abort context.Context, req request) (committed b
 	}
 	r.Close(abort)
 
+	warning := ""
 	d.mu.Lock()
-	defer d.mu.Unlock()
 	if committed {
 		d.monitor.noteCommit()
 		d.space.noteCommit()
+		warning = d.monitor.noteTiming(time.Now(), wasWriting, reason)
 	}
 	d.policy.End(time.Now(), verdict, committed)
+	d.mu.Unlock()
+
+	if warning != "" {
+		d.warn(warning)
+	}
 	return committed, err
 }
 

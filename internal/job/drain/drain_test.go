@@ -70,8 +70,9 @@ func TestNoWorseThanLocalDisk(t *testing.T) {
 					t.Fatalf("%s: the destination has save %d of %d", program, shown.saves, job.saves)
 				}
 			}
-			// A snapshot is forced into a save that outlasts most of the interval.
-			if remote > local && saveTime < DefaultInterval*3/4 {
+			// A snapshot is forced into a save that outlasts most of the interval, and the user must be told.
+			isExcused := saveTime >= DefaultInterval*3/4 && strings.Contains(w.output(), "while the job was writing")
+			if remote > local && !isExcused {
 				t.Errorf("%s: the destination was torn for %v, and the job's directory for %v", program, remote, local)
 			}
 		})
@@ -261,9 +262,12 @@ func TestSaysWhyWithinAMinute(t *testing.T) {
 }
 
 func TestStopsWhenSuperseded(t *testing.T) {
-	for _, w := range []*world{{ownerErr: publish.ErrSuperseded}, {fault: publish.ErrSuperseded}} {
+	for _, w := range []*world{{}, {fault: publish.ErrSuperseded}} {
 		synctest.Test(t, func(t *testing.T) {
 			w.start(t, Options{})
+			if w.fault == nil {
+				w.abort(publish.ErrSuperseded)
+			}
 			select {
 			case err := <-w.runResult:
 				if !errors.Is(err, publish.ErrSuperseded) {

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/bytesize"
+	"github.com/benchfs/benchfs/internal/job/drain/timing"
 )
 
 const (
@@ -83,6 +84,9 @@ type monitor struct {
 
 	warned    map[trouble]time.Time // when the user was last told of each
 	announced bool                  // the user was told that the drain is failing or stuck, and not yet of the end
+
+	toldUnfinished time.Time // when the user was last told of a snapshot during writing
+	isUnfinished   bool      // all snapshots since then have been such
 }
 
 func newMonitor(now time.Time, limit int64) monitor {
@@ -145,6 +149,24 @@ func (m *monitor) noteProgress(now time.Time, remaining int64) {
 func (m *monitor) noteCommit() {
 	m.status.Safe = m.snapshotAt
 	m.status.Rounds++
+}
+
+// noteTiming records whether the job was writing at the snapshot that has just been published, and returns the line
+// that the user should get, or "". A job that never pauses gets only one.
+func (m *monitor) noteTiming(now time.Time, wasWriting bool, reason timing.Reason) string {
+	m.isUnfinished = m.isUnfinished && wasWriting
+	if !wasWriting || m.isUnfinished || now.Sub(m.toldUnfinished) < repeatAfter {
+		return ""
+	}
+	m.isUnfinished = true
+	m.toldUnfinished = now
+
+	why := "the disks were filling up"
+	if reason == timing.Forced {
+		why = "it did not pause within --drain-interval"
+	}
+	return "the drain has saved a snapshot while the job was writing, because " + why + ". Until the drain has " +
+		"saved one from a pause, a kill can leave half-written files, as on a local disk"
 }
 
 // endRound records the outcome of a round. One that was given up has neither a commit nor an error.

@@ -52,7 +52,7 @@ func (s *spaceState) noteActivity(a snapmeta.Activity) {
 }
 
 func (s *spaceState) noteCommit() {
-	s.policy.NoteCommit()
+	s.policy.NoteCommit(s.grown)
 	s.failures = 0
 	s.outageSince = time.Time{}
 	clear(s.listAt)

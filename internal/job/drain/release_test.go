@@ -182,3 +182,19 @@ func TestShortageCostsOneRound(t *testing.T) {
 		}
 	})
 }
+
+func TestDestinationDoesNotIdleWhileItLimitsTheJob(t *testing.T) {
+	const copyTime = 20 * time.Second
+	for _, timesFaster := range []float64{1.2, 1.5, 2, 4, 20} {
+		synctest.Test(t, func(t *testing.T) {
+			w := startSmallWorld(t, copyTime)
+			start := time.Now()
+			for range 5 * 20 {
+				w.writeFile(diskBytes/20, time.Duration(float64(copyTime)/20/timesFaster))
+			}
+			if share := 5 * copyTime.Seconds() / time.Since(start).Seconds(); share < 0.9 {
+				t.Errorf("a job that is %v times as fast reaches %.2f of the destination's rate", timesFaster, share)
+			}
+		})
+	}
+}

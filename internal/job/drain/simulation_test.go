@@ -34,21 +34,22 @@ type world struct {
 	ctx       context.Context
 	drainer   *Drainer
 	endJob    func()
+	abort     context.CancelCauseFunc
 	runResult chan error
 
-	mu                           sync.Mutex
-	job, lastSnapshot            state
-	shown                        state // at the destination
-	inodes                       map[posix.Ino]snapmeta.InodeActivity
-	lastIno                      posix.Ino
-	attrs                        map[string][]byte
-	warnings                     []string
-	yieldUntil                   time.Time
-	commits                      []time.Time
-	snapshotErr, ownerErr, fault error // fault fails commits until losses are accepted
-	hung                         bool  // the destination takes no data
-	announcements                int
-	disk                         disk
+	mu                 sync.Mutex
+	job, lastSnapshot  state
+	shown              state // at the destination
+	inodes             map[posix.Ino]snapmeta.InodeActivity
+	lastIno            posix.Ino
+	attrs              map[string][]byte
+	warnings           []string
+	yieldUntil         time.Time
+	commits            []time.Time
+	snapshotErr, fault error // fault fails commits until losses are accepted
+	hung               bool  // the destination takes no data
+	announcements      int
+	disk               disk
 }
 
 // start runs a drain until the test ends.
@@ -68,8 +69,10 @@ func (w *world) start(t *testing.T, o Options) {
 	w.runResult = make(chan error, 1)
 	running, endJob := context.WithCancel(w.ctx)
 	w.endJob = endJob
+	aborted, abort := context.WithCancelCause(w.ctx)
+	w.abort = abort
 	var run sync.WaitGroup
-	run.Go(func() { w.runResult <- w.drainer.Run(running, w.ctx) })
+	run.Go(func() { w.runResult <- w.drainer.Run(running, aborted) })
 	t.Cleanup(run.Wait)
 }
 
@@ -146,12 +149,6 @@ func (w *world) Observe(context.Context) (snapmeta.Activity, error) {
 }
 
 func (w *world) Tidy(context.Context) {}
-
-func (w *world) CheckOwner(context.Context) error {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.ownerErr
-}
 
 func (w *world) AcceptLosses(context.Context) error {
 	w.locked(func() { w.fault = nil })

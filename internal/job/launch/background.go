@@ -52,9 +52,10 @@ func (j *Job) startBackground(ctx context.Context, o *outputs, signals chan<- os
 	g := o.g
 	b = &background{g: g, engine: o.engine, sources: j.sources, fills: map[*attach.Attachment]*attach.Fill{}}
 	if j.hasDrain() {
+		isMetered := slices.ContainsFunc(j.StageOut, func(s stage.Spec) bool { return s.Drain && s.IsS3() })
 		b.drainer, err = drain.New(ctx, g.client, o.engine, drain.Options{
 			Interval: j.DrainInterval, BytesPerSec: j.DrainBytesPerSec, Warn: func(text string) { g.log.Print(text) },
-			Outage: j.Outage,
+			Outage: j.Outage, IsMetered: isMetered,
 		})
 		if err != nil {
 			return nil, err
@@ -70,7 +71,7 @@ func (j *Job) startBackground(ctx context.Context, o *outputs, signals chan<- os
 		b.startFill(ctx, j, a)
 	}
 	if b.drainer != nil {
-		b.tasks.Go(func() { b.runDrain(ctx, aborted, signals) })
+		b.tasks.Go(func() { b.runDrain(ctx, aborted, o, signals) })
 		for _, a := range o.destinations {
 			b.startRestoreFill(ctx, j.AttachFill, a)
 		}
@@ -115,9 +116,14 @@ func (b *background) describeSource(a *attach.Attachment, s attach.Stats) string
 	return line
 }
 
-func (b *background) runDrain(ctx, aborted context.Context, signals chan<- os.Signal) {
-	err := b.drainer.Run(ctx, aborted)
+func (b *background) runDrain(ctx, aborted context.Context, o *outputs, signals chan<- os.Signal) {
+	owned, cancel := context.WithCancel(o.owned)
+	defer cancel()
+	context.AfterFunc(aborted, cancel)
+
+	err := b.drainer.Run(ctx, owned)
 	if errors.Is(err, publish.ErrSuperseded) {
+		o.disown(err) // a round may have noticed it first
 		b.stopCommand(ctx, err, signals)
 	}
 }

@@ -115,7 +115,8 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	}
 	p.Outage = j.Outage
 	p.Grace = j.Grace
-	salvage := j.describeSalvage(p)
+	p.Description = describeJob(time.Now())
+	salvage := j.adviseSalvage(p)
 
 	// If the start fails, a new cluster holds only copies, and is removed. A salvaged one holds the results of an
 	// earlier job, and is kept.
@@ -174,7 +175,7 @@ func catchSignals(ctx context.Context) (context.Context, chan os.Signal, context
 }
 
 // execute runs the command on a cluster that is ready, and finishes the job.
-func (j *Job) execute(o *outputs, b *background, signals chan os.Signal, salvage string) (_ int, err error) {
+func (j *Job) execute(o *outputs, b *background, signals chan os.Signal, salvage salvageAdvice) (_ int, err error) {
 	g := o.g
 	waitCtx, endWait := context.WithCancel(context.Background()) // for background processes
 	defer endWait()
@@ -187,8 +188,13 @@ func (j *Job) execute(o *outputs, b *background, signals chan os.Signal, salvage
 		time.AfterFunc(j.Grace, endWait)
 		o.terminated.Store(true)
 		o.hurry(true)
-		if len(j.StageOut) > 0 {
-			g.log.Printf("terminating. If stage-out does not finish, %s", salvage)
+		if b.drainer != nil {
+			b.drainer.Hurry()
+		}
+
+		// A job that has lost its destination has no stage-out, and ends with other advice.
+		if len(j.StageOut) > 0 && o.owned.Err() == nil {
+			g.log.Printf("terminating. If stage-out does not finish, %s", salvage.Repeat)
 		}
 	})
 
@@ -200,7 +206,7 @@ func (j *Job) execute(o *outputs, b *background, signals chan os.Signal, salvage
 	switch m := j.Allocation.rendezvousServer; {
 	case len(j.Command) == 0:
 	case m != nil:
-		order := runOrder{Env: j.listVariables(g), Salvage: salvage}
+		order := runOrder{Env: j.listVariables(g), Salvage: salvage.Repeat}
 		record.ExitCode, grace = m.runCommands(g, order, signals, announce)
 		command.listRemote = m.listLeftovers
 
@@ -309,7 +315,7 @@ func saveLocalSecret(p plan, isNode bool) (string, error) {
 }
 
 // setUp starts the cluster, mounts it and stages in.
-func (j *Job) setUp(ctx context.Context, o *outputs, p plan, salvage string) error {
+func (j *Job) setUp(ctx context.Context, o *outputs, p plan, salvage salvageAdvice) error {
 	g := o.g
 	start := time.Now()
 	if err := g.start(ctx, j.Allocation, j.Program, p, j.Timeout); err != nil {
@@ -521,7 +527,9 @@ func watchSignals(ctx context.Context, signals <-chan os.Signal, log *log.Logger
 }
 
 // finish stages out, reports and stops the cluster. Stage-out precedes the report because time may be short.
-func (j *Job) finish(ctx context.Context, s *finalizer, o *outputs, record jobreport.Job, salvage string) error {
+func (j *Job) finish(
+	ctx context.Context, s *finalizer, o *outputs, record jobreport.Job, salvage salvageAdvice,
+) error {
 	var err error
 	g := s.g
 	profiles, salvageable, stageErr := s.saveResults(ctx, o)
@@ -580,25 +588,4 @@ func (j *Job) writeReport(ctx context.Context, o *outputs, record jobreport.Job)
 		r.AddReleased(released, err)
 	}
 	return errors.Join(r.SaveHTML(j.Report), r.WriteText(j.Log))
-}
-
-// describeSalvage returns the end of a sentence that tells the user how to repeat stage-out.
-func (j *Job) describeSalvage(p plan) string {
-	args := []string{"--salvage", p.Dir}
-	if j.Mount != "" { // stage-out must recognize symlinks into the mount
-		args = append(args, "--mount", j.Mount)
-	}
-	for _, spec := range j.StageOut {
-		args = append(args, "--"+nameOutput(spec), spec.String())
-	}
-	command := j.Allocation.formatCommand(j.Program, args)
-	dirs := append([]string{p.Dir}, p.ExtraDirs...)
-	if j.Salvage != "" {
-		dirs = slices.Compact(slices.Sorted(slices.Values(j.listDataDirs(""))))
-	}
-	place := strings.Join(dirs, " and ")
-	if j.HasInstances() {
-		place += ", and each must run the line below, started as the job was"
-	}
-	return fmt.Sprintf("the nodes keep the data in %s. To salvage it:\n  %s", place, command)
 }

@@ -3,11 +3,11 @@ package launch
 import (
 	"context"
 	"errors"
-	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 
 	"github.com/benchfs/benchfs/internal/base/failpoint"
@@ -31,6 +31,11 @@ type outputs struct {
 
 	destinations []*attach.Attachment // of the drains; set by serveReleased
 	terminated   atomic.Bool          // the job has been told to stop
+
+	// owned ends with the cause [publish.ErrSuperseded] if another job takes a destination. open sets it with engine.
+	owned   context.Context
+	disown  context.CancelCauseFunc
+	watcher sync.WaitGroup
 }
 
 // open locks and recovers the destinations of the drains. isTakeover means that another coordinator of this run has
@@ -44,13 +49,25 @@ func (o *outputs) open(ctx context.Context, p plan, isTakeover bool, bytesPerSec
 	o.salvaged = p.Mode == modeSalvage
 	o.engine, err = round.Open(ctx, o.g.client, o.specs, round.Options{
 		Job:         filepath.Base(p.Dir),
+		Description: p.Description,
 		Successor:   isTakeover || o.salvaged,
 		Workers:     o.g.listWorkers,
 		CheckMounts: o.g.checkMounts,
 		BytesPerSec: bytesPerSec,
 		Warn:        func(text string) { o.g.log.Print(text) },
 	})
-	return err
+	if err != nil {
+		return err
+	}
+
+	// Other jobs must see that this one is running during its stage-in and its last round too.
+	o.owned, o.disown = context.WithCancelCause(context.Background())
+	o.watcher.Go(func() {
+		if err := o.engine.WatchDestinations(o.owned); err != nil {
+			o.disown(err)
+		}
+	})
+	return nil
 }
 
 // close gives up the destinations, and must precede the stop of the cluster. keep says whether the nodes will keep
@@ -66,6 +83,8 @@ func (o *outputs) close(keep bool) {
 		_ = beforeDisarm.Pass()                         // only delays
 		_ = visitAll(o.g.nodes, releaseTimeout, disarm) // preventTakeover and group.stop try again
 	}
+	o.disown(nil)
+	o.watcher.Wait()
 	if err := o.engine.Close(context.Background()); err != nil {
 		o.g.log.Print("cannot remove temporary files at the destination: ", err)
 	}
@@ -189,14 +208,4 @@ func FormatUndo(destination, id string) string {
 		program = "benchfs"
 	}
 	return QuoteWords(program, "drain", "undo", stage.Spec{External: destination, Path: "/"}.String(), id)
-}
-
-// describeIncomplete adds the instructions for a salvage run to err. It does not wrap err: a cancellation would then be
-// reported as a mere interruption, without those instructions.
-func describeIncomplete(err error, salvage string) error {
-	if errors.Is(err, publish.ErrSuperseded) {
-		return fmt.Errorf("%v\nThis job has stopped, because it no longer holds its destination. To save its "+
-			"last results, replace that --drain below by a --stage-out to another place; %s", err, salvage)
-	}
-	return fmt.Errorf("%v\nStage-out is incomplete; %s", err, salvage)
 }

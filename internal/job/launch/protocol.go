@@ -33,6 +33,8 @@ const (
 // plan is what the coordinator sends to an agent's standard input. It is the only message that
 // contains secrets.
 type plan struct {
+	Description string // names the job in the messages of other jobs
+
 	Version    string
 	Mode       mode
 	Node       string

@@ -29,7 +29,7 @@ type takeover struct {
 	Agents   []hello
 	StageOut []stage.Spec
 	LogFile  string // the coordinator's standard error, if that is a file
-	Salvage  string // instructions for the user
+	Salvage  salvageAdvice
 
 	AttachRequests int // see Job
 
@@ -272,7 +272,8 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 		out = instanceLog{g}
 	}
 	g.log.SetOutput(out)
-	g.log.Printf("'benchfs run' is gone; %s continues with stage-out. If it does not finish, %s", p.Node, t.Salvage)
+	g.log.Printf("'benchfs run' is gone; %s continues with stage-out. If it does not finish, %s",
+		p.Node, t.Salvage.Repeat)
 
 	// This cannot use the agent's context, which ends when g.stop reaches this very node.
 	ctx := context.Background()

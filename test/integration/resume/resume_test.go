@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/job/drain"
 	"github.com/benchfs/benchfs/test/e2e"
 	"github.com/benchfs/benchfs/test/support/hosts"
 	"github.com/benchfs/benchfs/test/support/sandbox"
@@ -114,11 +115,27 @@ func (p program) formatCommand(t *testing.T, dir string) string {
 	return fmt.Sprintf("env -C %s OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 nice %s -u $HOME/%s", dir, python, p.script)
 }
 
-// TestResume also writes its table to the file BENCHFS_TEST_SUMMARY.
-func TestResume(t *testing.T) {
+func TestResume(t *testing.T) { compareResumes(t, readSettings(t)) }
+
+// TestResumeAtDefaults leaves the timing to the drain. A program that never pauses may then lose a minute, so each
+// attempt takes longer, and there are fewer.
+func TestResumeAtDefaults(t *testing.T) {
+	s := readSettings(t)
+	s.flags = ""
+	s.lag += drain.DefaultInterval
+	s.kills = (s.kills + 1) / 2
+	if os.Getenv("BENCHFS_TEST_ONLY") == "" {
+		s.programs = slices.DeleteFunc(slices.Clone(programs), func(p program) bool {
+			return !slices.Contains([]string{"lammps", "sqlite-wal", "pytorch"}, p.name)
+		})
+	}
+	compareResumes(t, s)
+}
+
+// compareResumes also appends its table to the file BENCHFS_TEST_SUMMARY.
+func compareResumes(t *testing.T, s settings) {
 	tier.Require(t, tier.Long)
 	hosts.Require(t)
-	s := readSettings(t)
 	seed := tier.Seed(t)
 
 	// The jobs mostly sleep, so all run at once, whereas t.Parallel would allow one per core. Both chains of a program
@@ -147,14 +164,16 @@ func TestResume(t *testing.T) {
 	table := compareChains(t, s, plain, drained)
 	t.Log("\n" + table)
 	if name := os.Getenv("BENCHFS_TEST_SUMMARY"); name != "" {
-		mustSucceed(t, os.WriteFile(name, []byte(table), 0o644))
+		earlier, _ := os.ReadFile(name) // it may not exist yet
+		mustSucceed(t, os.WriteFile(name, append(earlier, table...), 0o644))
 	}
 }
 
 // compareChains fails the test if the drain did worse than the plain directory, and returns the table of results.
 func compareChains(t *testing.T, s settings, plain, drained []*tally) string {
 	var table strings.Builder
-	fmt.Fprintf(&table, "%d kills each, with %s; a save that is %v old must survive\n", s.kills, s.flags, s.lag)
+	fmt.Fprintf(&table, "%d kills each, with %s; a save that is %v old must survive\n",
+		s.kills, cmp.Or(s.flags, "the defaults"), s.lag)
 	fmt.Fprintf(&table, rowFormat,
 		"program", "directory", resumed, stale, restarted, broken, "median loss", "largest", "p")
 

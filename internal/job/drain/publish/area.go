@@ -27,6 +27,7 @@ type item struct {
 
 const (
 	roleLockFile     = "lock"
+	roleQuestion     = "ask" // see nested.go
 	roleStaging      = "stage"
 	roleAnnouncement = "announce"
 	roleTransaction  = "tx"
@@ -43,7 +44,7 @@ Before you delete it, run: benchfs drain recover PARENT-DIRECTORY
 var (
 	keepPattern = regexp.MustCompile(`^[\w-]{0,64}$`)
 	itemPattern = regexp.MustCompile(
-		`^(lock|stage|announce|tx|partial|set)\.([\w-]+)(?:\.([\w-]+)(?:\.([\w-]+))?)?$`)
+		`^(lock|ask|stage|announce|tx|partial|set)\.([\w-]+)(?:\.([\w-]+)(?:\.([\w-]+))?)?$`)
 )
 
 // errCopiedArea means that a transaction has the layout of the other kind of destination.

@@ -17,6 +17,8 @@ type Options struct {
 	// Job is the same for all attempts of one job. Open fences the earlier ones that agree in Exclusive, and inherits
 	// their staged files.
 	Job string
+	// Description names a drain's job in the messages of other jobs.
+	Description string
 	// Exclusive is for a drain. It fences all other drains, sets exact attributes, and wins conflicts.
 	Exclusive bool
 	// Successor makes an exclusive Open fail with [ErrSuperseded] if another job has had the destination since this
@@ -42,8 +44,7 @@ type Dest struct {
 	log  *manifest.Log // see takeLog
 	warn func(string)  // see Options.Warn
 
-	ancestors []*Dest    // of a drain; they are only listed
-	evicting  sync.Mutex // serializes the recoveries of EvictInner
+	recovering sync.Mutex // serializes the recoveries of EvictInner
 
 	recovery  Recovery
 	announced bool
@@ -51,7 +52,8 @@ type Dest struct {
 }
 
 // Open locks a destination, which it creates if necessary, and recovers the work of those that it fences. It waits for
-// none of them. A job must open its destinations one after the other, since recovery can span several.
+// none of them. A drain gets [ErrNested] inside the destination of a running one, and must itself run [Dest.Watch].
+// A job must open its destinations one after the other, since recovery can span several.
 func Open(ctx context.Context, location store.Location, o Options) (*Dest, error) {
 	d, err := newDest(ctx, location, store.Create)
 	if err != nil {
@@ -72,7 +74,7 @@ func Open(ctx context.Context, location store.Location, o Options) (*Dest, error
 		err = d.open(ctx, o)
 	}
 	if err != nil {
-		d.closeBackends()
+		d.backend.close()
 		return nil, d.wrap(err)
 	}
 	return d, nil
@@ -98,22 +100,9 @@ func newDest(ctx context.Context, l store.Location, open func(store.Location) (s
 	return d, nil
 }
 
-func (d *Dest) closeBackends() {
-	d.backend.close()
-	for _, outer := range d.ancestors {
-		outer.backend.close()
-	}
-}
-
 func (d *Dest) open(ctx context.Context, o Options) error {
 	job := newJobID(o)
 	isRival := func(other jobID) bool { return job.excludes(other) || o.Exclusive && other == toolJob }
-
-	if o.Exclusive {
-		if err := d.openAncestors(ctx, o.Successor); err != nil {
-			return err
-		}
-	}
 
 	items, err := d.listItems(ctx)
 	if err != nil {
@@ -128,7 +117,7 @@ func (d *Dest) open(ctx context.Context, o Options) error {
 			return err
 		}
 		if len(entries) > 0 {
-			return ErrSuperseded
+			return d.explainTakeover(ctx, job)
 		}
 		mustFollow = false
 	}
@@ -145,7 +134,18 @@ func (d *Dest) open(ctx context.Context, o Options) error {
 	items = slices.DeleteFunc(items, func(it item) bool { return it == d.lockFile })
 
 	if owner := findOwner(items); o.Exclusive && owner.id > d.lockFile.id || mustFollow && owner.job != job {
-		return errors.Join(ErrSuperseded, d.leave(ctx))
+		return errors.Join(d.explainTakeover(ctx, job), d.leave(ctx))
+	}
+
+	// This precedes the eviction, so that a job that is refused stops nobody, and one that is stopped can tell by whom.
+	if o.Exclusive {
+		if err := d.checkAncestors(ctx); err != nil {
+			return errors.Join(err, d.leave(context.WithoutCancel(ctx)))
+		}
+		if previous := findOwner(items).job; previous != "" && previous != job {
+			d.recovery.TakenFrom = d.describeJob(ctx, previous)
+		}
+		d.writeOwner(ctx, o.Description)
 	}
 
 	if err := d.evict(ctx, items, isRival); err != nil {
@@ -199,6 +199,16 @@ func (d *Dest) listItems(ctx context.Context) ([]item, error) {
 	return items, err
 }
 
+// Error is a failure at a destination.
+type Error struct {
+	Location store.Location
+	Err      error
+}
+
+func (e *Error) Error() string { return fmt.Sprintf("%s: %v", e.Location, e.Err) }
+
+func (e *Error) Unwrap() error { return e.Err }
+
 func (d *Dest) wrap(err error) error {
 	if err == nil {
 		return nil
@@ -206,13 +216,16 @@ func (d *Dest) wrap(err error) error {
 	if store.IsFull(err) {
 		err = &FullError{error: err, Dest: d}
 	}
-	return fmt.Errorf("%s: %w", d.location, err)
+	return &Error{Location: d.location, Err: err}
 }
 
 // explain is wrap for an error that may come from having been fenced.
 func (d *Dest) explain(ctx context.Context, err error) error {
-	if err != nil && errors.Is(d.CheckOwner(ctx), ErrSuperseded) {
-		err = ErrSuperseded
+	if err == nil {
+		return nil
+	}
+	if taken := d.CheckOwner(ctx); errors.Is(taken, ErrSuperseded) {
+		return taken
 	}
 	return d.wrap(err)
 }
@@ -226,10 +239,11 @@ func (d *Dest) CheckOwner(ctx context.Context) error {
 }
 
 func (d *Dest) checkLockFile(ctx context.Context) error {
-	if err := checkItem(ctx, d.backend, d.lockFile); err != nil {
-		return err
+	err := checkItem(ctx, d.backend, d.lockFile)
+	if errors.Is(err, ErrSuperseded) {
+		return d.explainTakeover(ctx, d.lockFile.job)
 	}
-	return d.checkAncestors(ctx)
+	return err
 }
 
 // HasMoved reports whether the destination's path is known to lead no longer to the directory that d has open.
@@ -331,7 +345,7 @@ func (d *Dest) isPending() bool { return d.current != nil && d.current.committed
 // staged files remain for a successor or a recovery if salvageable is set, a commit is pending or an announcement
 // stands.
 func (d *Dest) Close(ctx context.Context, salvageable bool) error {
-	defer d.closeBackends()
+	defer d.backend.close()
 
 	if d.isPending() {
 		return nil
@@ -350,6 +364,11 @@ func (d *Dest) Close(ctx context.Context, salvageable bool) error {
 
 	if err := d.clearJob(ctx, d.lockFile.job); err != nil {
 		return d.wrap(err)
+	}
+
+	// After a takeover, the other job may have yet to read the name of this one.
+	if d.lockFile.job.isDrain() && d.recovery.TakenFrom == "" {
+		_ = d.backend.discard(ctx, ownerFile)
 	}
 	return d.wrap(d.leave(ctx))
 }

@@ -27,6 +27,6 @@
 //
 // area.go and record.go define what is stored. dest.go and recover.go lock and recover a destination. plan.go,
 // commit.go and apply.go are the protocol, which tree*.go and bucket*.go give its primitives. Undo (history.go,
-// keep.go) and saving survivors (survivors.go) are ordinary transactions. nested.go extends the lock to the
-// destinations above and below. stash.go keeps files readable while commits change their names.
+// keep.go) and saving survivors (survivors.go) are ordinary transactions. nested.go keeps a drain out of
+// the destinations of running ones. stash.go keeps files readable while commits change their names.
 package publish

@@ -253,7 +253,7 @@ func ListKept(ctx context.Context, location store.Location) ([]Kept, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer d.closeBackends()
+	defer d.backend.close()
 
 	items, err := d.listItems(ctx)
 	if err != nil {
@@ -294,7 +294,7 @@ func RemoveKept(ctx context.Context, location store.Location, kept []Kept) error
 	if err != nil {
 		return err
 	}
-	defer d.closeBackends()
+	defer d.backend.close()
 
 	for _, k := range kept {
 		if err := d.removeKept(ctx, k.item); err != nil {

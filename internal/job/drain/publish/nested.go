@@ -7,16 +7,70 @@ import (
 	"path"
 	"slices"
 	"strings"
+	"time"
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/store"
 )
 
-// A drain owns all that is below its destination, so two drains exclude each other if one's is inside the other's. The
-// inner one keeps watch, since a directory has few ancestors and may have many descendants. It evicts the outer
-// drains when it arrives. Any lock file that it finds above itself afterwards is a newcomer's, and supersedes it.
-// The outer one evicts the inner drains during its restore, which visits all directories anyway.
+// A drain restores all that is below its destination, and may leave the only copy of a file there. So a drain is
+// refused if its destination is inside or around that of a running one. Each creates its lock file before it looks for
+// others, above itself when it opens and below itself during its restore. Of two that start together, at least one
+// therefore sees the other.
+//
+// A killed job leaves its lock file too. To tell the difference, the newcomer puts a question, which is a file, beside
+// the lock file. A running job answers by removing it. Unlike a heartbeat, this writes nothing to an idle destination.
+// A job that stays silent may only be suspended, so it keeps its lock file and its staged data. If it continues, each
+// of the two is to the other like any program that changes the destination.
+
+// These are the times between the listings of [Dest.Watch]. S3 charges for each. Tests shorten them.
+var (
+	treeWatchPeriod   = 5 * time.Second
+	bucketWatchPeriod = 30 * time.Second
+)
+
+const (
+	// answerPeriods is for how many of those a question must stand. It allows for a listing that fails.
+	answerPeriods = 3
+	// pollsPerPeriod is how often the newcomer looks for the answer.
+	pollsPerPeriod = 10
+)
+
+// ErrNested means that a running job drains to a directory above or below the destination.
+var ErrNested = errors.New("one destination cannot be inside another while both are in use; " +
+	"choose one beside it, or wait for that job to end")
+
+func (d *Dest) getWatchPeriod() time.Duration {
+	if d.location.IsS3() {
+		return bucketWatchPeriod
+	}
+	return treeWatchPeriod
+}
+
+// Watch shows other jobs that this drain is running, until ctx ends. It returns nil then, and [ErrSuperseded] as soon
+// as it finds that the destination has been taken. It may run beside any method but Close.
+func (d *Dest) Watch(ctx context.Context) error {
+	for backoff.Sleep(ctx, d.getWatchPeriod()) {
+		entries, err := d.backend.list(ctx, store.WorkDir)
+
+		// Only a direct check proves that the lock file is gone. Any other failure will show in the next round.
+		isLockFile := func(e store.Entry) bool { return e.Path == d.lockFile.path() }
+		if err != nil || !slices.ContainsFunc(entries, isLockFile) {
+			if err := d.CheckOwner(ctx); errors.Is(err, ErrSuperseded) {
+				return err
+			}
+		}
+
+		for _, e := range entries {
+			if it, _ := parseItem(e.Name()); it.role == roleQuestion {
+				_ = d.backend.discard(ctx, it.path()) // the next listing tries again
+			}
+		}
+	}
+	return nil
+}
 
 // listAncestors returns the locations above l to which this user might drain.
 func listAncestors(l store.Location) (ancestors []store.Location) {
@@ -39,44 +93,86 @@ func listAncestors(l store.Location) (ancestors []store.Location) {
 	return ancestors
 }
 
-// isOwnDrainLockFile ignores other users, since one of them could otherwise stop all drains below /tmp.
-func (it item) isOwnDrainLockFile() bool {
-	return it.role == roleLockFile && it.job.isDrain() && !it.foreign
-}
-
-// openAncestors sets d.ancestors, and evicts their drains. A successor is superseded by those instead.
-func (d *Dest) openAncestors(ctx context.Context, isSuccessor bool) error {
+// checkAncestors returns [ErrNested] if a running job drains to a directory above d.
+func (d *Dest) checkAncestors(ctx context.Context) error {
 	for _, location := range listAncestors(d.location) {
-		// A job needs no rights outside its destination, so it passes over what it cannot read.
-		outer, err := newDest(ctx, location, store.Open)
-		if err != nil {
-			continue
-		}
-
-		// Any other fault may pass, so the ancestor stays watched. A lock file that shows up then has not been evicted,
-		// and stops this drain like a newcomer's.
-		items, err := outer.listItems(ctx)
-		if store.IsDenied(err) {
-			outer.closeBackends()
-			continue
-		}
-		d.ancestors = append(d.ancestors, outer)
-
-		if !slices.ContainsFunc(items, item.isOwnDrainLockFile) {
-			continue
-		}
-		if isSuccessor {
-			return ErrSuperseded
-		}
-		if _, err := evictAt(ctx, location, jobID.isDrain); err != nil {
-			return fmt.Errorf("take over from a drain to an enclosing directory: %w", err)
+		if err := d.checkAncestor(ctx, location); err != nil {
+			return err
 		}
 	}
 	return nil
 }
 
-// EvictInner reports whether dir, which is below the top, has a work area of its own. If so, it fences the drains to
-// dir and completes their commits. Calls may be concurrent.
+func (d *Dest) checkAncestor(ctx context.Context, location store.Location) error {
+	// A job needs nothing outside its destination, so it passes over what it cannot read.
+	outer, err := newDest(ctx, location, store.Open)
+	if err != nil {
+		return nil
+	}
+	defer outer.backend.close()
+	items, _ := outer.listItems(ctx)
+
+	// It coexists with the jobs of other users, since one of them could otherwise keep all drains out of /tmp.
+	items = slices.DeleteFunc(items, func(it item) bool { return it.foreign })
+	if err := d.refuseIfRunning(ctx, outer, items); err != nil || !slices.ContainsFunc(items, item.isOpenDrain) {
+		return err
+	}
+
+	// A killed job may have left half of a commit in this destination. Nothing else out there is worth a recovery,
+	// in which the jobs of an array would fence each other.
+	if isPending, err := IsPending(ctx, location); !isPending {
+		return err
+	}
+	_, err = Recover(ctx, location, d.peers...)
+	return ignoreDenied(err)
+}
+
+// isOpenDrain reports whether it is an unfinished transaction of a drain, or of the undo of one.
+func (it item) isOpenDrain() bool { return it.isOpen() && (it.job.isDrain() || it.job == toolJob) }
+
+// refuseIfRunning returns [ErrNested] if a drain answers at another destination, whose work area has items.
+func (d *Dest) refuseIfRunning(ctx context.Context, other *Dest, items []item) error {
+	owner := findOwner(items)
+	if owner.job == "" || owner.job == d.lockFile.job {
+		return nil
+	}
+
+	// A question that was not answered stays, so that only the first job after a kill has to wait.
+	question := item{role: roleQuestion, job: owner.job, id: other.newID()}
+	isStanding := func(it item) bool { return it.role == roleQuestion && it.id > owner.id }
+	if i := slices.IndexFunc(items, isStanding); i >= 0 {
+		question = items[i]
+	} else if err := other.backend.write(ctx, question.path(), []byte(formatLine)); err != nil {
+		// A user who may not write to that destination is only one of its readers.
+		return other.wrap(ignoreHidden(err))
+	}
+
+	// The id may come from a host whose clock is ahead.
+	period := other.getWatchPeriod()
+	age := max(time.Since(time.Unix(0, parseTime(question.id))), 0)
+	patience := answerPeriods*period - age
+	if patience <= 0 {
+		return nil
+	}
+	name := other.describeJob(ctx, owner.job)
+	d.warn(fmt.Sprintf("waiting up to %v to see whether %s still drains to %s",
+		patience.Round(time.Second), name, other.location))
+
+	deadline := time.Now().Add(patience)
+	for time.Now().Before(deadline) && backoff.Sleep(ctx, period/pollsPerPeriod) {
+		items, err := other.listItems(ctx)
+		if err != nil || findOwner(items).job == "" {
+			return other.wrap(ignoreHidden(err)) // without an error, the job has ended meanwhile
+		}
+		if !slices.ContainsFunc(items, func(it item) bool { return it.path() == question.path() }) {
+			return fmt.Errorf("%s drains to %s, and %w", name, other.location, ErrNested)
+		}
+	}
+	return ctx.Err()
+}
+
+// EvictInner reports whether dir, which is below the top, has a work area of its own. It returns [ErrNested] if a
+// running job drains there, and completes the commit of a killed one. Calls may be concurrent.
 func (d *Dest) EvictInner(ctx context.Context, dir string) (r Recovery, hasArea bool, err error) {
 	tag := path.Join(dir, store.WorkDirTag)
 	if d.CheckName(tag) != nil {
@@ -94,31 +190,29 @@ func (d *Dest) EvictInner(ctx context.Context, dir string) (r Recovery, hasArea 
 		return r, false, ignoreDenied(err)
 	}
 
-	// One commit can span several inner destinations, whose recoveries would fence each other.
-	d.evicting.Lock()
-	defer d.evicting.Unlock()
-
 	location := d.location
 	location.Path = store.RawString(strings.TrimSuffix(d.location.String(), "/") + "/" + dir)
 	inner, err := newDest(ctx, location, store.Open)
 	if err != nil {
 		return r, true, err
 	}
-	defer inner.closeBackends()
+	defer inner.backend.close()
+
+	items, err := inner.listItems(ctx)
+	if err != nil {
+		return r, true, ignoreHidden(err)
+	}
 
 	// An area without unfinished work is not entered, since it may be another user's.
-	isRival := func(job jobID) bool { return job.isDrain() || job == toolJob }
-	needsEviction := func(it item) bool { return it.isOwnDrainLockFile() || it.isOpen() && isRival(it.job) }
-	items, err := inner.listItems(ctx)
-	if err != nil || !slices.ContainsFunc(items, needsEviction) {
+	if err := d.refuseIfRunning(ctx, inner, items); err != nil || !slices.ContainsFunc(items, item.isOpenDrain) {
 		return r, true, err
 	}
 
-	// An inner drain that is newer than this one has removed its lock file, and must stay.
-	if err := d.CheckOwner(ctx); err != nil {
-		return r, true, err
-	}
-	r, err = evictAt(ctx, location, isRival)
+	// One commit can span several inner destinations, whose recoveries would fence each other.
+	d.recovering.Lock()
+	defer d.recovering.Unlock()
+	r, err = Recover(ctx, location, d.peers...)
+	r.Unfinished = 0 // what the killed job had not committed is no concern of this one
 	return r, true, err
 }
 
@@ -127,27 +221,4 @@ func ignoreDenied(err error) error {
 		return nil
 	}
 	return err
-}
-
-// evictAt is evict at another destination.
-func evictAt(ctx context.Context, location store.Location, selects func(jobID) bool) (Recovery, error) {
-	d, items, err := attach(ctx, location)
-	if d == nil {
-		return Recovery{}, err
-	}
-
-	err = d.wrap(d.evict(ctx, items, selects))
-	return d.recovery, errors.Join(err, d.Close(ctx, false))
-}
-
-// checkAncestors returns ErrSuperseded if a drain is known to have locked a directory above d.
-func (d *Dest) checkAncestors(ctx context.Context) error {
-	return forEach(ctx, len(d.ancestors), func(i int) error {
-		outer := d.ancestors[i]
-		items, _ := outer.backend.listItems(ctx) // a fault out there must not stop this drain
-		if slices.ContainsFunc(items, item.isOwnDrainLockFile) {
-			return fmt.Errorf("%w (by draining to %s)", ErrSuperseded, outer.location)
-		}
-		return nil
-	})
 }

@@ -12,6 +12,7 @@ import (
 // Recovery tells what has been recovered at a destination, and what is stored there beside the results.
 type Recovery struct {
 	NoWorkArea    bool       // [Recover] has found none, or an empty one
+	TakenFrom     string     // describes the job whose lock file [Open] has removed, or is ""
 	RolledForward bool       // an interrupted commit has been completed
 	Conflicts     []Conflict // of that commit
 	Saved         []string   // those of Survivors that have just been created
@@ -67,7 +68,7 @@ func searchArea(ctx context.Context, location store.Location, match func(*Dest, 
 	if err != nil {
 		return false, ignoreHidden(err)
 	}
-	defer d.closeBackends()
+	defer d.backend.close()
 
 	items, err := d.listItems(ctx)
 	if err != nil {
@@ -206,10 +207,10 @@ func (d *Dest) evict(ctx context.Context, items []item, selects func(jobID) bool
 }
 
 // removeLockFiles removes the oldest first. Otherwise a crash could leave the lock file of a job that is not the
-// latest, and its successor would be admitted.
+// latest, and its successor would be admitted. The questions to those jobs go too.
 func (d *Dest) removeLockFiles(ctx context.Context, items []item, selects func(jobID) bool) error {
 	for _, it := range items {
-		if it.role == roleLockFile && it.id < d.lockFile.id && selects(it.job) {
+		if (it.role == roleLockFile || it.role == roleQuestion) && it.id < d.lockFile.id && selects(it.job) {
 			if err := d.backend.discard(ctx, it.path()); err != nil {
 				return err
 			}

@@ -327,7 +327,7 @@ func (s *site) openAs(a *actor, o Options) (*job, error) {
 	var err error
 	j.Dest, err = Open(j.ctx, s.location, o)
 	if err == nil {
-		s.t.Cleanup(j.closeBackends)
+		s.t.Cleanup(j.backend.close)
 	}
 	return j, err
 }

@@ -58,6 +58,9 @@ func (r *Round) Commit(ctx context.Context) error {
 	var err error
 	if len(transactions) > 0 {
 		results, err = publish.Commit(ctx, transactions...)
+	} else {
+		// A waiter must not be told that its state is safe at a destination that another job has taken.
+		err = e.CheckOwner(ctx)
 	}
 	if _, isPending := errors.AsType[*publish.PendingError](err); err != nil && !isPending {
 		return r.handleRefusal(ctx, err)

@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path"
+	"path/filepath"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -526,8 +527,11 @@ func TestRestoreTakesOverInnerDestination(t *testing.T) {
 			r.Close(f.t.Context())
 		}
 
-		// This keeps the inner work area from being removed.
-		f.do("dst/in/.benchfs/other=0")
+		// The inner job has been silent since a question long ago.
+		locks, err := filepath.Glob(f.local("dst/in/.benchfs/lock.*"))
+		f.must(err)
+		f.must(os.Rename(locks[0], strings.TrimSuffix(locks[0], filepath.Ext(locks[0]))+".01"))
+		f.do("dst/in/.benchfs/ask.drain-0.02=0")
 		f.start("outer", "+dst:/new")
 		f.checkFiles("/new", "in/a=1 in/b=1")
 		if _, err := f.engine.fsys.Stat("/new/in/.benchfs"); err == nil {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/cespare/xxhash/v2"
+	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
 	"github.com/benchfs/benchfs/client"
@@ -37,6 +38,8 @@ type Options struct {
 	// Job is the same for a job and its successors. It is empty outside a job, where running the same stage-out again
 	// resumes it.
 	Job string
+	// Description names the job in the messages of other jobs.
+	Description string
 	// Successor means that the job has had another engine, as after a takeover or in a salvage run. Nothing is
 	// restored.
 	Successor bool
@@ -187,6 +190,7 @@ func (e *Engine) openDestination(ctx context.Context, o *output, successor bool)
 		}
 		o.source = string(stage.DestinationSecret(o.location).ID())
 		options := publish.Options{Job: o.job, Exclusive: o.spec.Drain, Successor: successor}
+		options.Description = e.options.Description
 		for _, other := range e.outputs {
 			options.Peers = append(options.Peers, other.spec.External)
 		}
@@ -208,6 +212,9 @@ func (e *Engine) openDestination(ctx context.Context, o *output, successor bool)
 
 // reportRecovery tells what has been recovered in the directory top of a destination.
 func (e *Engine) reportRecovery(o *output, top string, r publish.Recovery) {
+	if r.TakenFrom != "" {
+		e.options.Warn("took over " + o.quotePath(top) + " from " + r.TakenFrom + ", which stops if it is still running")
+	}
 	if r.RolledForward {
 		e.options.Warn("completed what an earlier run was publishing at " + o.quotePath(top))
 	}
@@ -260,6 +267,15 @@ func (e *Engine) CheckOwner(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// WatchDestinations runs [publish.Dest.Watch] for the drains. A job runs it beside all other methods but Close.
+func (e *Engine) WatchDestinations(ctx context.Context) error {
+	group, ctx := errgroup.WithContext(ctx)
+	for _, o := range e.drains {
+		group.Go(func() error { return o.wrapError(o.dest.Watch(ctx)) })
+	}
+	return group.Wait()
 }
 
 // LiftLimit ends the limit on bandwidth, also for copies in progress. It may be called at any time.
@@ -338,6 +354,9 @@ func (e outputError) Unwrap() error { return e.error }
 func (o *output) wrapError(err error) error {
 	if named, _ := errors.AsType[outputError](err); err == nil || named.output == o {
 		return err
+	}
+	if named, ok := err.(*publish.Error); ok && named.Location.Path == o.location.Path {
+		err = named.Err
 	}
 	return outputError{o.spec.WrapError(err), o}
 }

@@ -58,6 +58,11 @@ type Policy struct {
 	snapshotAt time.Time // just before its snapshot
 	published  bool      // that snapshot has been committed
 	refused    bool      // a program has got ENOSPC since the last commit
+
+	// isBehind is set from a writer's wait until a round during which the job has written little. The destination then
+	// limits the job, and must not idle while the space that a round has freed fills up again.
+	isBehind   bool
+	hasBacklog bool // isBehind at the last commit, and the snapshot after it has not been dropped
 }
 
 // target is what the surveys have shown of one.
@@ -85,6 +90,7 @@ func (p *Policy) NoteSurvey(now time.Time, spaces []wire.TargetSpace) {
 		if t.Wanted == 0 || s.Used != t.Used || s.Number < t.Number {
 			t.wait = wait{since: now, survey: s.Number}
 		}
+		p.isBehind = p.isBehind || s.Wanted > 0
 		t.TargetSpace = s
 		t.lowest = min(t.lowest, s.Used)
 		targets[s.Target] = t
@@ -102,14 +108,22 @@ func (p *Policy) NoteSnapshot(start, now time.Time, inventory Inventory) {
 			t.wait = wait{since: now, survey: t.Number}
 		}
 	}
+	p.hasBacklog = p.hasBacklog && p.published
 	p.inventory = inventory
 	p.snapshotAt = start
 	p.published = false
 }
 
-// NoteCommit records that the latest snapshot has been published. The caller must release what it can before it follows
-// the next Advice.
-func (p *Policy) NoteCommit() {
+// NoteCommit records that the latest snapshot has been published, and by how many bytes the files have grown since it
+// was taken. The caller must release what it can before it follows the next Advice.
+func (p *Policy) NoteCommit(grown int64) {
+	var capacity int64
+	for _, t := range p.targets {
+		capacity += t.Limit
+	}
+	p.isBehind = p.isBehind && grown > capacity/worthShare
+	p.hasBacklog = p.isBehind
+
 	p.refused = false
 	p.published = true
 	for _, t := range p.targets {
@@ -173,6 +187,11 @@ func (p *Policy) Advise(now time.Time, isFailing bool) (a Advice) {
 		stillUntil := t.wait.since
 		if !t.Failed {
 			stillUntil = stillUntil.Add(patience)
+		}
+
+		if p.hasBacklog {
+			a.Snapshot = a.Snapshot || p.published
+			a.Publish = a.Publish || !p.published && closed > t.Limit/worthShare
 		}
 
 		switch {

@@ -18,6 +18,7 @@
 //     time of little weight (policy.go).
 //  4. A later pause can show that a snapshot fell into a save. If its round is still being copied, it is abandoned.
 //  5. A copy that is still under way when the next save begins makes way for it, within a budget (yield.go).
+//  6. The user's interval, or the price of requests, can hold a round back (spacing.go).
 //
 // The simulation in the tests of package drain checks the durations and factors here against the aim, with generated
 // programs.

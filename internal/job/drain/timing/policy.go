@@ -1,8 +1,10 @@
 package timing
 
 import (
+	"maps"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/model/snapmeta"
 )
 
@@ -45,36 +47,42 @@ const (
 // Begin. While it copies, it calls Review and Yield. It concludes with End.
 type Policy struct {
 	interval    time.Duration
+	spacing     Spacing
 	bytesPerSec int64
 	scale       scale
 	history     history
 
 	changed      bool      // the directory may differ from the last snapshot
 	unpublished  bool      // the last snapshot has not been committed
-	lastCommit   time.Time // the time of the snapshot that was last committed
 	idleSince    time.Time // since when changes have been waiting, with no round under way
 	nextSnapshot time.Time // before this, only an overdue or requested snapshot is taken
 	restUntil    time.Time // before this, only a requested one is
 
 	round     round         // the current one
+	committed round         // the last one that was
 	abandoned time.Duration // the pause for which a round was last abandoned, since the last commit
 }
 
 // round describes the snapshot of a round.
 type round struct {
 	reason Reason
-	at     time.Time
+	start  time.Time     // just before it
+	at     time.Time     // just after it
 	pause  time.Duration // the length of the pause around a quiet snapshot, as far as it has been observed
+
+	appended map[posix.Ino]int64 // the sizes of its files, if it only extends them
 
 	yielded    time.Duration // for which its copy has been suspended
 	yieldUntil time.Time
 }
 
-// New returns the policy of a drain that starts at now, and that must take a snapshot at least once per interval, which
-// must be positive.
-func New(now time.Time, interval time.Duration) *Policy {
+// New returns the policy of a drain that starts at now. interval is how long it waits for a pause, and is positive.
+func New(now time.Time, interval time.Duration, spacing Spacing) *Policy {
 	// A stage-in may have filled the directory before the first observation, so the first round needs no change.
-	return &Policy{interval: interval, history: newHistory(now, interval/2), idleSince: now, unpublished: true}
+	return &Policy{
+		interval: interval, spacing: spacing, idleSince: now, unpublished: true,
+		scale: scale{appended: map[posix.Ino]int64{}}, history: newHistory(now, interval/2),
+	}
 }
 
 // Period returns the time between observations.
@@ -87,7 +95,8 @@ func (p *Policy) Observe(now time.Time, a snapmeta.Activity, bytesPerSec int64) 
 	maxNoise := trickle(bytesPerSec, p.Period())
 	p.history.add(now, p.scale.weigh(now, a, bytesPerSec, maxNoise), maxNoise)
 
-	if p.IsCurrent() {
+	// The search for a pause begins only once a round is allowed. Otherwise each spaced round would be forced.
+	if p.IsCurrent() || p.isHeldBack(now) {
 		p.idleSince = now
 	}
 
@@ -109,13 +118,13 @@ func (p *Policy) Choose(now time.Time) Reason {
 		return None
 	}
 
-	if now.Before(p.restUntil) {
+	if now.Before(p.restUntil) || p.isHeldBack(now) {
 		return None
 	}
 
 	// What passes for noise may be small and frequent saves, so its gaps are preferred.
 	isOverdue := !now.Before(p.findDeadline())
-	isEarly := now.Before(p.nextSnapshot) || now.Sub(p.lastCommit) < min(minSpacing, p.interval)
+	isEarly := now.Before(p.nextSnapshot) || now.Sub(p.committed.at) < min(minSpacing, p.interval)
 	if !isOverdue && (isEarly || p.history.isAvoidableNoise()) {
 		return None
 	}
@@ -144,7 +153,7 @@ func (p *Policy) findDeadline() time.Time {
 	if start.After(p.idleSince) {
 		start = p.idleSince
 	}
-	deadline := later(start, p.lastCommit).Add(p.interval - p.Period())
+	deadline := later(start, p.committed.at).Add(p.interval - p.Period())
 	return later(deadline, p.idleSince.Add(p.interval/4))
 }
 
@@ -167,12 +176,19 @@ func (p *Policy) NoteStall(now time.Time, d time.Duration) {
 	}
 }
 
-// Begin starts the round of a snapshot that was just taken, and returns its reason. That is None if the observation
-// after the snapshot has shown that a save began just before it. The snapshot must then be dropped, without a call of
-// End.
-func (p *Policy) Begin(now time.Time, requested bool) Reason {
-	p.round = round{reason: Requested, at: now}
-	if !requested {
+// Begin starts the round of a snapshot that was taken between start and now, and returns its reason. That is None if
+// the spacing forbids a round, or if the observation after the snapshot has shown that a save began just before it. The
+// snapshot must then be dropped, without a call of End.
+func (p *Policy) Begin(start, now time.Time, requested bool) Reason {
+	p.round = round{start: start, at: now}
+	if p.hasOnlyAppends() {
+		p.round.appended = maps.Clone(p.scale.appended)
+	}
+	clear(p.scale.appended)
+
+	if requested {
+		p.round.reason = Requested
+	} else if !p.isHeldBack(now) {
 		p.round.reason = p.classify(now)
 	}
 	if p.round.reason == Quiet {
@@ -180,6 +196,9 @@ func (p *Policy) Begin(now time.Time, requested bool) Reason {
 	}
 	return p.round.reason
 }
+
+// IsQuiet reports whether the job was between two saves at the last observation.
+func (p *Policy) IsQuiet() bool { return p.history.isQuiet() }
 
 // Insist makes the current round a requested one, which is always completed.
 func (p *Policy) Insist() { p.round.reason = Requested }
@@ -217,7 +236,7 @@ func (p *Policy) End(now time.Time, v Verdict, committed bool) {
 	if committed {
 		p.unpublished = false
 		p.abandoned = 0
-		p.lastCommit = p.round.at
+		p.committed = p.round
 	}
 	p.round = round{}
 }

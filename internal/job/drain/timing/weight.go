@@ -25,6 +25,9 @@ const (
 // scale weighs observations.
 type scale struct {
 	filling map[posix.Ino]fill // the files that have been open since their creation or truncation
+
+	lastEvent time.Time           // the last observation that showed more than appends
+	appended  map[posix.Ino]int64 // the sizes of the files that have grown since then, and since the last round began
 }
 
 // fill is the writing of a file from its creation or truncation until its close.
@@ -49,6 +52,7 @@ func (s *scale) weigh(now time.Time, a snapmeta.Activity, bytesPerSec, maxNoise 
 		}
 	}
 
+	hasEvent := a.Incomplete
 	for _, n := range a.Inodes {
 		f, isFilling := s.filling[n.Ino]
 		if n.Events&(snapmeta.Created|snapmeta.Truncated) != 0 {
@@ -57,13 +61,17 @@ func (s *scale) weigh(now time.Time, a snapmeta.Activity, bytesPerSec, maxNoise 
 		}
 		f.bytes += min(n.Grown, maxFileWeight)
 		age := now.Sub(f.start)
-		if isFilling && n.Open && age < maxSaveTime {
+		if isFilling && n.Open {
 			filling[n.Ino] = f
+		}
+		hasEvent = hasEvent || n.Events != 0
+		if n.Grown > 0 {
+			s.appended[n.Ino] = n.Size
 		}
 
 		// Such a file is either being saved or a log, and only time can tell. It is judged by its average speed, since
 		// a save may write in bursts and compute in between.
-		isSave := isFilling && (age < noiseAfter || f.bytes > trickle(bytesPerSec, age))
+		isSave := isFilling && age < maxSaveTime && (age < noiseAfter || f.bytes > trickle(bytesPerSec, age))
 		switch {
 		case n.Events&snapmeta.Overwritten != 0:
 			// How much was overwritten is not known, and the rest of the file may be about to follow.
@@ -74,6 +82,16 @@ func (s *scale) weigh(now time.Time, a snapmeta.Activity, bytesPerSec, maxNoise 
 			weight += inodeWeight + min(n.Grown, maxFileWeight)
 		}
 		// What remains are slow appends. They have no weight, because any prefix of a log is a log.
+	}
+
+	// A save ends with nothing but appends and a close, and must not be left to wait like a log.
+	for ino := range s.filling {
+		_, isOpen := filling[ino]
+		hasEvent = hasEvent || !isOpen
+	}
+	if hasEvent {
+		s.lastEvent = now
+		clear(s.appended)
 	}
 	s.filling = filling
 	return weight

@@ -1,0 +1,60 @@
+package publish
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+)
+
+func TestNestedDrainsNeverStopEachOther(t *testing.T) { testNested(t, local) }
+
+// watch answers questions until the result is called.
+func watch(t *testing.T, d *Dest) (stop func()) {
+	ctx, cancel := context.WithCancel(t.Context())
+	result := make(chan error, 1)
+	go func() { result <- d.Watch(ctx) }()
+	return func() {
+		cancel()
+		must(t, <-result)
+	}
+}
+
+func testNested(t *testing.T, k kind) {
+	for _, period := range []*time.Duration{&treeWatchPeriod, &bucketWatchPeriod} {
+		defer func(old time.Duration) { *period = old }(*period)
+		*period = 300 * time.Millisecond
+	}
+	outer := newSite(t, k)
+	inner := *outer
+	inner.location.Path += "/runs/1"
+
+	first := outer.open(Options{Job: "first", Description: "job 17", Exclusive: true})
+	stop := watch(t, first.Dest)
+	_, err := inner.openAs(&actor{}, Options{Job: "refused", Exclusive: true})
+	expectError(t, err, ErrNested)
+	if !strings.Contains(fmt.Sprint(err), "job 17") {
+		t.Errorf("%q does not name the running job", err)
+	}
+	inner.open(Options{Job: "out"})
+	stop()
+
+	// A silent job blocks nobody, delays only the first newcomer, and is not fenced.
+	inner.drain("second")
+	third := inner.open(Options{Job: "third", Exclusive: true, Warn: func(line string) { t.Error(line) }})
+	must(t, first.CheckOwner(first.ctx))
+
+	stop = watch(t, third.Dest)
+	fourth := outer.drain("fourth")
+	_, _, err = fourth.EvictInner(fourth.ctx, "runs/1")
+	expectError(t, err, ErrNested)
+	stop()
+
+	for dir, want := range map[string]bool{"runs": false, "runs/1": true} {
+		if _, hasArea, err := fourth.EvictInner(fourth.ctx, dir); hasArea != want || err != nil {
+			t.Errorf("%s has a work area: %v, %v", dir, hasArea, err)
+		}
+	}
+	must(t, third.CheckOwner(third.ctx))
+}

@@ -1,0 +1,95 @@
+package launch
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/job/drain/publish"
+	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/store"
+)
+
+// describeJob returns what a user needs to find this job, when another one names it.
+func describeJob(start time.Time) string {
+	name := "a job"
+	for _, variable := range []string{"SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "FLUX_JOB_ID", "JOB_ID"} {
+		if id := os.Getenv(variable); id != "" {
+			name = "job " + id
+			break
+		}
+	}
+	host, _ := os.Hostname()
+	return fmt.Sprintf("%s (process %d on %s, started %s)",
+		name, os.Getpid(), cmp.Or(host, "an unknown host"), start.Format(time.DateTime+" MST"))
+}
+
+// salvageAdvice has the ends of sentences that tell the user how to save the data that the nodes have kept.
+type salvageAdvice struct {
+	Repeat string // to the job's destinations
+	Divert string // to new directories in place of the drains' destinations, if another job has taken one
+}
+
+func (j *Job) adviseSalvage(p plan) salvageAdvice {
+	name := "salvaged-" + strings.TrimPrefix(filepath.Base(p.Dir), "benchfs-")
+	diverted := slices.Clone(j.StageOut)
+	for i, spec := range diverted {
+		if !spec.Drain {
+			continue
+		}
+
+		// A directory beside the destination stays out of the next restore. But the user may have no rights there,
+		// and in S3 there is no way to tell.
+		diverted[i].Drain = false
+		diverted[i].External = store.JoinAddress(spec.External, name)
+		if !spec.IsS3() && canCreateSibling(spec.External) {
+			diverted[i].External = filepath.Clean(spec.External) + "-" + name
+		}
+	}
+	return salvageAdvice{Repeat: j.describeSalvage(p, j.StageOut), Divert: j.describeSalvage(p, diverted)}
+}
+
+// canCreateSibling is false for a mount point, whose parent may vanish with its container.
+func canCreateSibling(dir string) bool {
+	parent := filepath.Dir(filepath.Clean(dir))
+	var inner, outer unix.Stat_t
+	err := errors.Join(unix.Stat(dir, &inner), unix.Stat(parent, &outer), unix.Access(parent, unix.W_OK))
+	return err == nil && inner.Dev == outer.Dev
+}
+
+func (j *Job) describeSalvage(p plan, specs []stage.Spec) string {
+	args := []string{"--salvage", p.Dir}
+	if j.Mount != "" { // stage-out must recognize symlinks into the mount
+		args = append(args, "--mount", j.Mount)
+	}
+	for _, spec := range specs {
+		args = append(args, "--"+nameOutput(spec), spec.String())
+	}
+	command := j.Allocation.formatCommand(j.Program, args)
+	dirs := append([]string{p.Dir}, p.ExtraDirs...)
+	if j.Salvage != "" {
+		dirs = slices.Compact(slices.Sorted(slices.Values(j.listDataDirs(""))))
+	}
+	place := strings.Join(dirs, " and ")
+	if j.HasInstances() {
+		place += ", and each must run the line below, started as the job was"
+	}
+	return fmt.Sprintf("the nodes keep the data in %s. To salvage it:\n  %s", place, command)
+}
+
+// describeIncomplete adds the instructions for a salvage run to err. It does not wrap err: a cancellation would then be
+// reported as a mere interruption, without those instructions.
+func describeIncomplete(err error, salvage salvageAdvice) error {
+	if errors.Is(err, publish.ErrSuperseded) {
+		return fmt.Errorf("%v\nThis job has stopped, because it no longer holds its destination. Its last results "+
+			"can go to a new directory; %s", err, salvage.Divert)
+	}
+	return fmt.Errorf("%v\nStage-out is incomplete; %s", err, salvage.Repeat)
+}
