@@ -3,6 +3,7 @@ package e2e
 import (
 	"fmt"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/minio/minio-go/v7"
@@ -83,6 +84,36 @@ func TestStageOutMergesWithSource(t *testing.T) {
 		if names, err := c.Client().Listxattr("/" + name + "/p"); len(names) > 0 || err != nil {
 			t.Errorf("the seed is visible: %q, %v", names, err)
 		}
+	}
+}
+
+// Like the tasks of a job array, several stage-outs return to the source that they have all staged in.
+func TestConcurrentStageOutsToSource(t *testing.T) {
+	t.Parallel()
+	c := Up(t, 1)
+	fsys := c.Client()
+	dir := t.TempDir()
+	sh(t, dir, "echo old >input")
+	tasks := []string{"a", "b", "c"}
+	for _, task := range tasks {
+		mustStage(t, c, "in", dir+":/"+task)
+		mustSucceed(t, fsys.Mkdir("/"+task+"/out", 0o755))
+		mustSucceed(t, fsys.WriteFile("/"+task+"/out/"+task, []byte(task), 0o644))
+		mustSucceed(t, fsys.WriteFile("/"+task+"/out/same", []byte("all"), 0o644))
+	}
+	sh(t, dir, "echo you >input")
+
+	var running sync.WaitGroup
+	for _, task := range tasks {
+		running.Go(func() {
+			if _, errs, code := c.Try("stage", "out", dir+":/"+task); code != 0 {
+				t.Errorf("%s: exit %d\n%s", task, code, errs)
+			}
+		})
+	}
+	running.Wait()
+	if got := listContents(t, dir); got != "input=you out/a=a out/b=b out/c=c out/same=all" {
+		t.Errorf("the source has %s", got)
 	}
 }
 

@@ -14,16 +14,17 @@
 //     anything else happens.
 //   - The name of staged data says which bytes it has. So it is valid for any later round or successor that wants that
 //     name, and garbage otherwise.
-//   - A drain's intent log in the cluster learns of each change before the destination does. A successor can thus
-//     always distinguish the job's files from their owner's.
+//   - Each commit of a drain updates the manifest at its destination. A successor can thus always distinguish the job's
+//     files from their owner's.
 //   - A state with lost data is never committed. The last round saves what survives in a separate directory.
 //     The exception is a released file whose copy its owner has destroyed, which is named and left out.
 //   - No commit changes a file that a live stub names. A commit first stashes such a file in the work area,
 //     and the stub returns to a published name once the file has one again.
 //
 // engine.go has what lasts from round to round, and restore.go its initial state. round.go, stage.go and commit.go are
-// the three steps, and finish.go is the last round. A drain copies its directory as package plan says (drainplan.go). A
-// plain stage-out follows symlinks (source.go) and uses that plan without removals (stageout.go). losses.go decides
-// whether a state is whole, and recopy.go brings back what has vanished from a destination by the end.
+// the three steps, and part.go has their state for one destination. Package plan decides what a drain (drainplan.go) or
+// a plain stage-out (stageout.go) changes; the latter first follows symlinks (source.go). finish.go is the last round,
+// and outcome.go reports how that has ended. losses.go decides whether a state is whole, and recopy.go brings back what
+// has vanished from a destination by the end.
 // release.go releases files, stubs.go tracks their stubs, stash.go protects their copies, and lostcopy.go plans them.
 package round

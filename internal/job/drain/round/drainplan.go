@@ -21,6 +21,8 @@ func (e *Engine) planDrain(p *part) (err error) {
 		return p.wrapSourceError(err)
 	}
 
+	// Only paths of the manifest are removed, each with the version that the job knows. So files that others have
+	// added are never listed here, and publishing recognizes those that they have edited.
 	for _, name := range p.change.Removals {
 		p.removals = append(p.removals, convertName(name))
 	}
@@ -94,6 +96,7 @@ func (e *Engine) recordCommit(p *part, result publish.Result) {
 	e.recordConflicts(p.output, result)
 }
 
+// recordConflicts reports the versions that a commit has kept, and plans again the files that it could not publish.
 func (e *Engine) recordConflicts(o *output, result publish.Result) {
 	for _, c := range result.Conflicts {
 		if c.SavedAs != "" {

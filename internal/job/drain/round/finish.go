@@ -4,17 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"math"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/filetree"
-	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -89,6 +86,7 @@ func (e *Engine) Finish(ctx context.Context, options FinishOptions) Result {
 		return Result{}
 	}
 
+	// This waits for a release that is in progress, and keeps further ones from changing the planners under the round.
 	_ = e.turn.Acquire(context.WithoutCancel(ctx), 1) // it cannot fail
 	e.isFinishing = true
 	e.turn.Release(1)
@@ -108,7 +106,7 @@ func (e *Engine) Finish(ctx context.Context, options FinishOptions) Result {
 	}
 
 	if err != nil {
-		l.salvage(ctx, err)
+		l.handleFailure(ctx, err)
 	}
 	for _, p := range l.all {
 		l.reportLost(p)
@@ -116,6 +114,7 @@ func (e *Engine) Finish(ctx context.Context, options FinishOptions) Result {
 	return l.summarize(ctx)
 }
 
+// startReports resets the progress of each output, and passes it to [FinishOptions.Report] until stop is called.
 func (l *lastRound) startReports() (stop func()) {
 	var serial sync.Mutex
 	var stops []func()
@@ -148,18 +147,22 @@ func (l *lastRound) repeat(ctx context.Context, grace time.Duration) error {
 			return err
 		}
 
+		if errors.Is(err, ErrRetry) || errors.Is(err, snapshot.ErrBroken) {
+			continue
+		}
 		loss, isLoss := errors.AsType[*LossError](err)
-		isOffline := func(m Missing) bool { return errors.Is(m.Err, snapshot.ErrOffline) || m.Err == errUnchecked }
+		if !isLoss {
+			return err
+		}
 
-		// On a busy host, a forced snapshot may have given up on a mount that was merely slow. That deserves a second
-		// look.
+		// Two kinds of losses may turn out to be none. A node can return with its files. And on a busy host, a forced
+		// snapshot may have given up on a mount that was merely slow, which deserves one more look.
+		needsNode := slices.ContainsFunc(loss.Missing, func(m Missing) bool {
+			return errors.Is(m.Err, snapshot.ErrOffline) || m.Err == errUnchecked
+		})
 		isUncertain := func(s snapmeta.Suspect) bool { return !s.Discarded }
-		wasHasty := isLoss && repeats == 0 && slices.ContainsFunc(l.round.snapshot.Suspects, isUncertain)
-		switch {
-		case errors.Is(err, ErrRetry), errors.Is(err, snapshot.ErrBroken):
-		case isLoss && (wasHasty || slices.ContainsFunc(loss.Missing, isOffline)) &&
-			l.awaitNodes(ctx, offline, deadline):
-		default:
+		wasHasty := repeats == 0 && slices.ContainsFunc(l.round.snapshot.Suspects, isUncertain)
+		if !needsNode && !wasHasty || !l.awaitNodes(ctx, offline, deadline) {
 			return err
 		}
 	}
@@ -208,7 +211,9 @@ func (l *lastRound) expectsRestart() bool {
 	})
 }
 
+// attempt runs the whole round once, from a new snapshot. It leaves l.all and l.round for the report of its outcome.
 func (l *lastRound) attempt(ctx context.Context) error {
+	// The parts are replaced even if an earlier commit cannot be completed, since each output needs a result.
 	err := l.completePending(ctx)
 	l.all = nil
 	l.round = nil
@@ -235,6 +240,9 @@ func (l *lastRound) attempt(ctx context.Context) error {
 	defer r.Close(ctx)
 
 	l.planParts(ctx, sources)
+
+	// A loss does not end the attempt. The intact files are still staged, so that they can be saved as survivors, and
+	// only the commit refuses the state.
 	r.reasons, err = l.shareLosses(ctx, l.Losses)
 	if err != nil {
 		r.reasons = append(r.reasons, err.Error())
@@ -365,161 +373,4 @@ func (l *lastRound) planParts(ctx context.Context, sources map[*output]*source) 
 		p.result.Failure = p.wrapError(err)
 		l.salvageable = true
 	}
-}
-
-// listFiles returns what differs from the destination. If withFailed is set, it reads nothing that the staging of a
-// drain changes.
-func (p *part) listFiles(withFailed bool) (files []publish.File) {
-	for _, f := range p.files {
-		if !f.isEqual && (withFailed || f.err == nil) && p.checkName(f.Names[0].Path) == nil {
-			files = append(files, f.File)
-		}
-	}
-	return files
-}
-
-// salvage handles the failure of the last attempt.
-func (l *lastRound) salvage(ctx context.Context, cause error) {
-	loss, isLoss := errors.AsType[*LossError](cause)
-	if isLoss {
-		reasons := append([]string{"left as it was, since the final state is not whole"}, loss.Reasons...)
-		cause = errors.New(strings.Join(reasons, "; "))
-	}
-	l.salvageable = l.salvageable || !isLoss || l.round.mayRecover
-
-	for _, p := range l.all {
-		if p.result.Failure != nil {
-			continue
-		}
-		p.result.Failure = p.wrapError(cause)
-		for _, f := range p.files {
-			if f.err == nil && f.copies > 0 {
-				f.err = errInterrupted
-			}
-			l.salvageable = l.salvageable || f.err != nil && !errors.Is(f.err, snapshot.ErrLost)
-		}
-		p.result.Missing = append(p.result.Missing, p.listMissing()...)
-
-		command := "'benchfs drain recover " + p.spec.External + "'"
-		switch {
-		case p.dest == nil || errors.Is(cause, publish.ErrSuperseded):
-		case l.pending != nil:
-			p.addNotice("publishing was interrupted, so old and new files may be mixed; remove the cause, and then " +
-				"make a salvage run or run " + command)
-		case l.round == nil || p.isEmpty() && len(p.problems) == 0:
-		case !l.round.isPrepared || errors.Is(cause, snapshot.ErrBroken) || ctx.Err() != nil:
-			p.addNotice("nothing was published; what has been copied is kept for a salvage run, or for " + command)
-		default:
-			p.saveSurvivors(ctx, l.round.reasons)
-			l.salvageable = l.salvageable || p.result.Survivors == ""
-		}
-	}
-}
-
-func (p *part) addNotice(line string) { p.result.Notices = append(p.result.Notices, line) }
-
-func (p *part) saveSurvivors(ctx context.Context, reasons []string) {
-	var missing []publish.Missing
-	for _, reason := range reasons {
-		missing = append(missing, publish.Missing{Path: ".", Reason: reason})
-	}
-	for _, problem := range p.listProblems() {
-		missing = append(missing, publish.Missing{Path: problem.path, Reason: store.DescribeError(problem.err)})
-	}
-	for name, f := range p.lost {
-		missing = append(missing, publish.Missing{Path: name, Reason: f.cause.Error()})
-	}
-
-	dir, err := p.dest.SaveSurvivors(ctx, p.listFiles(false), p.dirs, missing)
-	if err != nil {
-		p.result.Failure = errors.Join(p.result.Failure, p.wrapError(fmt.Errorf("save what survives: %w", err)))
-		return
-	}
-	p.result.Survivors = p.formatPath(dir)
-	p.addNotice(fmt.Sprintf("the new and changed files that survive are in %s, where %s lists what is missing",
-		p.quotePath(dir), publish.MissingList))
-}
-
-func (l *lastRound) summarize(ctx context.Context) (result Result) {
-	hasSucceeded := !l.failed.Load() && !slices.ContainsFunc(l.all, func(p *part) bool { return p.result.Err() != nil })
-	if l.failed.Load() {
-		l.reportKept(ctx)
-	}
-
-	for _, p := range l.all {
-		// What earlier failures have kept is obsolete once a job has got further. Old sets that stay take only space.
-		if p.dest != nil && l.pending == nil && l.options.Job != "" {
-			_ = p.dest.Expire(ctx, hasSucceeded && p.hasPublished)
-		}
-
-		p.tally.Update(func(progress *transfer.Progress) {
-			progress.Failed = int64(len(p.result.Missing))
-			if p.exporter != nil {
-				progress.LostWorkers, progress.WorkerError = p.exporter.LostWorkers()
-			}
-		})
-		p.result.Progress = p.tally.Get()
-		result.Specs = append(result.Specs, p.result)
-	}
-
-	result.Salvageable = l.salvageable
-	return result
-}
-
-// reportKept names the sets with which the user can go back from the end of a failed job.
-func (l *lastRound) reportKept(ctx context.Context) {
-	kept := map[*part][]publish.Kept{}
-	for _, p := range l.all {
-		if p.dest == nil {
-			continue
-		}
-		if sets, err := p.dest.ListOwnKept(ctx); err == nil {
-			kept[p] = slices.DeleteFunc(sets, func(s publish.Kept) bool {
-				return p.hasMovedOn && s.ID != l.undoSet
-			})
-		}
-	}
-
-	states := l.listEarlierStates(kept)
-	for _, p := range l.all {
-		has := func(id string) bool {
-			return slices.ContainsFunc(kept[p], func(s publish.Kept) bool { return s.ID == id })
-		}
-
-		// A destination that lacks a set has not changed during it, and reaches the same snapshot through its next one.
-		// That includes a set of new files alone, which would otherwise be mixed with the older state of the others.
-		id := ""
-		if has(l.undoSet) {
-			id = l.undoSet
-		}
-		for _, state := range states {
-			if has(state) {
-				id = state
-			}
-			p.result.Undo = append(p.result.Undo, id)
-		}
-
-		// If there is nothing to go back to, such a set would keep the work area in place for nothing.
-		if len(states) == 0 && id != "" && p.result.Failure == nil {
-			_ = p.dest.Drop(ctx, id)
-		}
-	}
-}
-
-// listEarlierStates returns the IDs of the sets that are worth undoing at any destination, newest first.
-func (l *lastRound) listEarlierStates(kept map[*part][]publish.Kept) (ids []string) {
-	sets := slices.Concat(slices.Collect(maps.Values(kept))...)
-	if slices.ContainsFunc(sets, func(s publish.Kept) bool { return s.ID == l.undoSet && s.HasReplaced }) {
-		ids = append(ids, l.undoSet)
-	}
-
-	// The last good state may be older than undoSet: forced rounds may have replaced it, or a predecessor that was
-	// killed before it could name its set.
-	slices.SortFunc(sets, func(a, b publish.Kept) int { return b.Time.Compare(a.Time) })
-	for _, set := range sets {
-		if set.ID != l.undoSet && !slices.Contains(ids, set.ID) {
-			ids = append(ids, set.ID)
-		}
-	}
-	return ids
 }

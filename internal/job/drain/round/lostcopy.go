@@ -28,7 +28,11 @@ func (e *Engine) planReleased(ctx context.Context, p *part) error {
 		at := e.locateStub(f.node.Stub)
 		if cause := lost[f.node.Attr.Ino]; cause != nil {
 			omitted[f.drained] = true
-			e.noteLost(p, f, fmt.Errorf("its only copy, %s, %w", at.drain.quotePath(at.Path), cause))
+			where := ", " + at.drain.quotePath(at.Path) + ","
+			if at.drain == p.output && len(f.Names) == 1 && at.Path == f.Names[0].Path {
+				where = " was at the destination, and" // the message starts with that path
+			}
+			e.noteLost(p, f, fmt.Errorf("its only copy%s %w", where, cause))
 			continue
 		}
 

@@ -59,6 +59,7 @@ func (r *Round) prepare(ctx context.Context) error {
 		}
 	}
 
+	// Files that are staged already, or cannot be, need not be held any longer.
 	var unread []posix.Ino
 	for ino, reads := range r.holds.reads {
 		if reads == 0 {
@@ -77,6 +78,8 @@ func (r *Round) release(ctx context.Context, inos []posix.Ino) {
 	}
 }
 
+// preparePart lists the copies that p needs, given what earlier rounds have staged. A file that cannot be copied gets
+// an error of its own, so that the others can still be saved.
 func (r *Round) preparePart(ctx context.Context, p *part) error {
 	if err := r.engine.planReleased(ctx, p); err != nil {
 		return err
@@ -108,6 +111,8 @@ func (r *Round) preparePart(ctx context.Context, p *part) error {
 		r.addItems(p, f, staged)
 	}
 	r.planSums(p)
+
+	// addItems has taken out each name that this round reuses, so only the others will be deleted.
 	p.garbage = slices.Collect(maps.Keys(staged))
 	return nil
 }
@@ -153,6 +158,7 @@ func (r *Round) chooseSource(ctx context.Context, p *part, f *file, staged map[s
 	return err
 }
 
+// findPatches reduces a large file to its changed chunks, if the destination has an earlier version of it.
 func (r *Round) findPatches(ctx context.Context, p *part, f *file) error {
 	chunks, err := snapshot.ListVersions(ctx, r.engine.volume, r.snapshot.File(&f.node.Inode))
 	if err != nil {
@@ -279,6 +285,7 @@ func (p *part) makeRoom(ctx context.Context) bool {
 
 var errMoved = errors.New("the destination has been moved or replaced while in use; move it back")
 
+// stagePart copies the items of p. It returns only the errors that end the whole round, and notes others in the files.
 func (r *Round) stagePart(ctx context.Context, p *part) error {
 	// The garbage goes first, because the destination may lack the space for both. Some credentials cannot delete.
 	_ = p.dest.Discard(ctx, p.garbage)

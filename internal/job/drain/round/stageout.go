@@ -61,7 +61,8 @@ func (l *lastRound) planStageOut(ctx context.Context, p *part, s *source, claime
 		var listErr error
 		found, listErr = p.listNeeded(ctx, planner)
 		if listErr != nil {
-			p.problems = append(p.problems, problem{".", listErr})
+			failed, _ := errors.AsType[listError](listErr)
+			p.problems = append(p.problems, problem{cmp.Or(failed.dir, "."), listErr})
 			l.round.mayRecover = true
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"io/fs"
 	"os"
+	"strings"
 	"testing"
 
 	"github.com/benchfs/benchfs/internal/job/store"
@@ -31,6 +32,10 @@ func TestStageOutMerges(t *testing.T) {
 		{
 			name: "seed below the top", before: "dst/p/f=0", in: "dst/p:/o/p", changes: "dst/p/f=y /o/g=j",
 			out: "dst:/o", want: "g=j p/f=y",
+		},
+		{
+			name: "source staged in twice", before: "dst/f=0 dst/g=0", in: "dst:/o dst:/p",
+			changes: "dst/f=y /o/g=j", out: "dst:/o", want: "f=y g=j",
 		},
 		{
 			name: "changes of kind", before: "dst/f=0 dst/d/", in: "dst:/o", changes: "-/o/f /o/f/g=j -/o/d /o/d=j",
@@ -74,8 +79,8 @@ func TestStageOutMerges(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			withFixture(t, 1, func(f *fixture) {
 				f.do(tt.before)
-				if tt.in != "" {
-					f.stageIn(tt.in)
+				for in := range strings.FieldsSeq(tt.in) {
+					f.stageIn(in)
 				}
 				f.do(tt.changes)
 

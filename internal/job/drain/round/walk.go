@@ -15,12 +15,22 @@ type visitFunc func(store.Store, store.Entry) (enter bool, _ error)
 
 type walker struct {
 	store store.Store
+	owned *store.Tree // store, if its directories may be unlocked
 	visit visitFunc
 	pool  filetree.Pool
 	group errgroup.Group
 }
 
-// walkDestination visits what a drain's destination has outside its work area, even in unreadable directories.
+// listError is the failure to list a directory of a destination.
+type listError struct {
+	error
+	dir string
+}
+
+func (e listError) Unwrap() error { return e.error }
+
+// walkDestination visits what a destination has outside its work area. For a drain, that includes unreadable
+// directories. A stage-out shares its destination, and must not change modes that others may be changing too.
 func walkDestination(ctx context.Context, o *output, visit visitFunc) error {
 	dst, err := store.Open(o.location)
 	if err != nil {
@@ -29,10 +39,13 @@ func walkDestination(ctx context.Context, o *output, visit visitFunc) error {
 	defer dst.Close()
 
 	w := &walker{store: dst, visit: visit, pool: filetree.NewPool(concurrentRequests)}
+	if o.spec.Drain {
+		w.owned, _ = dst.(*store.Tree)
+	}
 	w.group.Go(func() error { return w.walkDir(ctx, ".") })
 	err = w.group.Wait()
-	if tree, ok := dst.(*store.Tree); ok {
-		err = errors.Join(err, tree.Relock())
+	if w.owned != nil {
+		err = errors.Join(err, w.owned.Relock())
 	}
 	return err
 }
@@ -40,7 +53,7 @@ func walkDestination(ctx context.Context, o *output, visit visitFunc) error {
 func (w *walker) walkDir(ctx context.Context, dir string) error {
 	var entries []store.Entry
 	if err := w.store.List(ctx, dir, func(page []store.Entry) { entries = append(entries, page...) }); err != nil {
-		return err
+		return listError{err, dir}
 	}
 
 	for _, entry := range entries {
@@ -56,8 +69,8 @@ func (w *walker) walkEntry(ctx context.Context, entry store.Entry) error {
 		return err
 	}
 
-	if tree, ok := w.store.(*store.Tree); ok {
-		if err := tree.Unlock(entry); err != nil {
+	if w.owned != nil {
+		if err := w.owned.Unlock(entry); err != nil {
 			return err
 		}
 	}

@@ -1,0 +1,169 @@
+package round
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/benchfs/benchfs/internal/job/drain/publish"
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/volume/snapshot"
+)
+
+// handleFailure names what the last attempt has not published, and saves what survives.
+func (l *lastRound) handleFailure(ctx context.Context, cause error) {
+	loss, isLoss := errors.AsType[*LossError](cause)
+	if isLoss {
+		reasons := append([]string{"left as it was, since the final state is not whole"}, loss.Reasons...)
+		cause = errors.New(strings.Join(reasons, "; "))
+	}
+
+	// The nodes delete their data unless this is set. So it stays unset only if all that is missing is lost for good,
+	// and all the rest has been saved.
+	l.salvageable = l.salvageable || !isLoss || l.round.mayRecover
+
+	for _, p := range l.all {
+		if p.result.Failure != nil {
+			continue
+		}
+		p.result.Failure = p.wrapError(cause)
+		for _, f := range p.files {
+			if f.err == nil && f.copies > 0 {
+				f.err = errInterrupted
+			}
+			l.salvageable = l.salvageable || f.err != nil && !errors.Is(f.err, snapshot.ErrLost)
+		}
+		p.result.Missing = append(p.result.Missing, p.listMissing()...)
+
+		command := "'benchfs drain recover " + p.spec.External + "'"
+		switch {
+		case p.dest == nil || errors.Is(cause, publish.ErrSuperseded):
+			// This job may not write there.
+		case l.pending != nil:
+			p.addNotice("publishing was interrupted, so old and new files may be mixed; remove the cause, and then " +
+				"make a salvage run or run " + command)
+		case l.round == nil || p.isEmpty() && len(p.problems) == 0:
+			// There is nothing to save.
+		case !l.round.isPrepared || errors.Is(cause, snapshot.ErrBroken) || ctx.Err() != nil:
+			// What has been staged is not known to be complete and right, so it cannot pass for survivors.
+			p.addNotice("nothing was published; what has been copied is kept for a salvage run, or for " + command)
+		default:
+			p.saveSurvivors(ctx, l.round.reasons)
+			l.salvageable = l.salvageable || p.result.Survivors == ""
+		}
+	}
+}
+
+func (p *part) addNotice(line string) { p.result.Notices = append(p.result.Notices, line) }
+
+// saveSurvivors publishes the intact files in a directory of their own, with a list of the others.
+func (p *part) saveSurvivors(ctx context.Context, reasons []string) {
+	var missing []publish.Missing
+	for _, reason := range reasons {
+		missing = append(missing, publish.Missing{Path: ".", Reason: reason})
+	}
+	for _, problem := range p.listProblems() {
+		missing = append(missing, publish.Missing{Path: problem.path, Reason: store.DescribeError(problem.err)})
+	}
+	for name, f := range p.lost {
+		missing = append(missing, publish.Missing{Path: name, Reason: f.cause.Error()})
+	}
+
+	dir, err := p.dest.SaveSurvivors(ctx, p.listFiles(false), p.dirs, missing)
+	if err != nil {
+		p.result.Failure = errors.Join(p.result.Failure, p.wrapError(fmt.Errorf("save what survives: %w", err)))
+		return
+	}
+	p.result.Survivors = p.formatPath(dir)
+	p.addNotice(fmt.Sprintf("the new and changed files that survive are in %s, where %s lists what is missing",
+		p.quotePath(dir), publish.MissingList))
+}
+
+// summarize ends the last round, whether or not it has succeeded.
+func (l *lastRound) summarize(ctx context.Context) (result Result) {
+	hasSucceeded := !l.failed.Load() && !slices.ContainsFunc(l.all, func(p *part) bool { return p.result.Err() != nil })
+	if l.failed.Load() {
+		l.reportKept(ctx)
+	}
+
+	for _, p := range l.all {
+		// What earlier failures have kept is obsolete once a job has got further. Old sets that stay take only space.
+		if p.dest != nil && l.pending == nil && l.options.Job != "" {
+			_ = p.dest.Expire(ctx, hasSucceeded && p.hasPublished)
+		}
+
+		p.tally.Update(func(progress *transfer.Progress) {
+			progress.Failed = int64(len(p.result.Missing))
+			if p.exporter != nil {
+				progress.LostWorkers, progress.WorkerError = p.exporter.LostWorkers()
+			}
+		})
+		p.result.Progress = p.tally.Get()
+		result.Specs = append(result.Specs, p.result)
+	}
+
+	result.Salvageable = l.salvageable
+	return result
+}
+
+// reportKept names the sets with which the user can go back from the end of a failed job.
+func (l *lastRound) reportKept(ctx context.Context) {
+	kept := map[*part][]publish.Kept{}
+	for _, p := range l.all {
+		if p.dest == nil {
+			continue
+		}
+		if sets, err := p.dest.ListOwnKept(ctx); err == nil {
+			kept[p] = slices.DeleteFunc(sets, func(s publish.Kept) bool {
+				return p.hasMovedOn && s.ID != l.undoSet
+			})
+		}
+	}
+
+	states := l.listEarlierStates(kept)
+	for _, p := range l.all {
+		has := func(id string) bool {
+			return slices.ContainsFunc(kept[p], func(s publish.Kept) bool { return s.ID == id })
+		}
+
+		// A destination that lacks a set has not changed during it, and reaches the same snapshot through its next one.
+		// That includes a set of new files alone, which would otherwise be mixed with the older state of the others.
+		id := ""
+		if has(l.undoSet) {
+			id = l.undoSet
+		}
+		for _, state := range states {
+			if has(state) {
+				id = state
+			}
+			p.result.Undo = append(p.result.Undo, id)
+		}
+
+		// If there is nothing to go back to, such a set would keep the work area in place for nothing.
+		if len(states) == 0 && id != "" && p.result.Failure == nil {
+			_ = p.dest.Drop(ctx, id)
+		}
+	}
+}
+
+// listEarlierStates returns the IDs of the sets that are worth undoing at any destination, newest first.
+func (l *lastRound) listEarlierStates(kept map[*part][]publish.Kept) (ids []string) {
+	sets := slices.Concat(slices.Collect(maps.Values(kept))...)
+	if slices.ContainsFunc(sets, func(s publish.Kept) bool { return s.ID == l.undoSet && s.HasReplaced }) {
+		ids = append(ids, l.undoSet)
+	}
+
+	// The last good state may be older than undoSet: forced rounds may have replaced it, or a predecessor that was
+	// killed before it could name its set.
+	slices.SortFunc(sets, func(a, b publish.Kept) int { return b.Time.Compare(a.Time) })
+	for _, set := range sets {
+		if set.ID != l.undoSet && !slices.Contains(ids, set.ID) {
+			ids = append(ids, set.ID)
+		}
+	}
+	return ids
+}
