@@ -231,7 +231,7 @@ func (p *Placement) findObstacle() error {
 		return nil
 	case p.Found.Mode.IsDir():
 		return errIsDir
-	case p.Found.IsSymlink() && (mode.IsDir() || p.isBehindLink || mode.IsRegular() && p.IsConflict()):
+	case p.Found.IsSymlink() && (p.isBehindLink || !mode.IsSymlink() && p.IsConflict()):
 		// The job has seen the link's target under this name, and has not replaced the link itself.
 		return errBehindLink
 	case mode.IsDir():

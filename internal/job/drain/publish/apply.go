@@ -33,9 +33,9 @@ func retryRaces(name string, f func() error) error {
 // dirState is what this process has done about a directory.
 type dirState struct {
 	*dirStep
-	mu    sync.Mutex // taken before that of the parent
-	at    string     // where it is known to exist; that is not Path if it or an ancestor is a conflict
-	whole bool       // it has come with its contents
+	mu     sync.Mutex // taken before that of the parent
+	exists bool
+	whole  bool // it has come with its contents
 }
 
 // apply changes the destination as the record says. It may follow any part of an earlier apply.
@@ -70,7 +70,7 @@ func (t *txn) apply(ctx context.Context) error {
 
 	// Children come first, since their parent may lose its search permission.
 	err := t.forEachDirUpward(ctx, func(d *dirState) error {
-		return t.finishDir(ctx, t, d.dirStep, cmp.Or(d.at, d.Path))
+		return t.finishDir(ctx, t, d.dirStep, d.Path)
 	})
 	if err != nil {
 		return err
@@ -185,16 +185,12 @@ func (r *record) orderInstalls() (order []int) {
 	return order
 }
 
-// ensureDir makes a directory exist, and sets d.at.
+// ensureDir makes a directory exist.
 func (t *txn) ensureDir(ctx context.Context, d *dirState) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	if d.at != "" {
-		return nil
-	}
-	if d.Path == "." {
-		d.at = "."
+	if d.exists || d.Path == "." {
 		return nil
 	}
 
@@ -203,27 +199,24 @@ func (t *txn) ensureDir(ctx context.Context, d *dirState) error {
 		return err
 	}
 
-	wanted := path.Join(parent.at, path.Base(d.Path))
 	if parent.whole {
-		d.at = wanted
+		d.exists = true
 		d.whole = true
 		return nil
 	}
 
 	err := retryRaces(d.Path, func() error {
-		found, err := t.statDir(ctx, wanted)
+		found, err := t.statDir(ctx, d.Path)
 		switch {
 		case err != nil || found.isDir():
 			return err
 		case found == nil:
-			d.whole, err = t.makeDir(ctx, t, d.dirStep, wanted)
+			d.whole, err = t.makeDir(ctx, t, d.dirStep, d.Path)
 			return err
 		}
-		return cmp.Or(t.moveToConflict(ctx, found, wanted), errRaced)
+		return cmp.Or(t.moveToConflict(ctx, found, d.Path), errRaced)
 	})
-	if err == nil {
-		d.at = wanted
-	}
+	d.exists = err == nil
 	return err
 }
 
@@ -236,13 +229,12 @@ func (t *txn) installFile(ctx context.Context, i int) error {
 			return err
 		}
 
-		wanted := path.Join(parent.at, path.Base(s.Path))
 		if parent.whole {
-			s.Installed = wanted == s.Path
+			s.Installed = true
 			return nil
 		}
 
-		err := t.installAs(ctx, i, wanted)
+		err := t.attemptInstall(ctx, i)
 		switch {
 		case t.Survivors != "" && s.Object != nil && store.IsMissing(err):
 			// In S3 no link holds a staged file. Its job was alive after all, and has published or discarded it. An
@@ -256,9 +248,10 @@ func (t *txn) installFile(ctx context.Context, i int) error {
 	})
 }
 
-// installAs makes one attempt to install the file of a step.
-func (t *txn) installAs(ctx context.Context, i int, name string) error {
+// attemptInstall makes one attempt to install the file of a step.
+func (t *txn) attemptInstall(ctx context.Context, i int) error {
 	s := &t.Steps[i]
+	name := s.Path
 	found, err := t.stat(ctx, name)
 	if err != nil {
 		return err
@@ -272,17 +265,17 @@ func (t *txn) installAs(ctx context.Context, i int, name string) error {
 		return err
 	}
 	if installed {
-		s.Installed = name == s.Path && (t.Exact || found.hasVersion(s.New))
+		s.Installed = t.Exact || found.hasVersion(s.New)
 		return nil
 	}
 
 	// The install destroys what has the name. That is right for the expected version, and for the very contents that
 	// take its place. Any other file first gets a second name, and keeps its own so that no reader misses it.
 	switch {
-	case found == nil, name == s.Path && t.mayDestroy(s, found):
+	case found == nil, t.mayDestroy(s, found):
 	case found.isFile() && t.hasContents(ctx, t, i, found):
 		if !t.Exact {
-			s.Installed = name == s.Path
+			s.Installed = true
 			s.New = found.version
 			return nil
 		}
@@ -295,7 +288,7 @@ func (t *txn) installAs(ctx context.Context, i int, name string) error {
 	}
 
 	err = t.install(ctx, t, i, name, found)
-	s.Installed = err == nil && name == s.Path
+	s.Installed = err == nil
 	return err
 }
 

@@ -27,7 +27,7 @@ const (
 
 // record is all that is needed to apply a transaction.
 type record struct {
-	Exact  bool // attributes are exact, and in a conflict the owner's version gives way
+	Exact  bool // attributes are exact, as in a drain, and not inherited as in a plain stage-out
 	Undoes bool // it is an undo, which leaves a directory in place to which others have added files
 
 	Steps []step    // in the order of publication

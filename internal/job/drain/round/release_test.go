@@ -531,7 +531,7 @@ func TestReleasedFilesAreAmongSurvivors(t *testing.T) {
 		f.close()
 		f.checkFiles("dst", "b=2 ~partial/c=1 ~partial/d=2")
 		list, err := os.ReadFile(r.Specs[0].Survivors + "/" + publish.MissingList)
-		if !strings.Contains(string(list), "dst/lost") {
+		if !strings.Contains(string(list), "'lost': its only copy was at the destination, and has been removed") {
 			f.t.Errorf("the list of missing files is %q, %v", list, err)
 		}
 	})
