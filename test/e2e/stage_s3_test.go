@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"bytes"
+	"fmt"
 	"io"
 	"net/http"
 	"net/http/httptest"
@@ -268,17 +269,18 @@ func (f s3Fixture) testHostileKeys(t *testing.T) {
 
 func (f s3Fixture) testAccess(t *testing.T) {
 	out := stage.Spec{Out: true, Path: "/", External: stageBucket + "nothing"}
-	if err := stage.Check(t.Context(), out); err != nil {
+	if err := stage.Check(t.Context(), out, func(string) {}); err != nil {
 		t.Error(err)
 	}
-	if err := stage.Check(t.Context(), stage.Spec{Path: "/", External: out.External}); err == nil {
+	if err := stage.Check(t.Context(), stage.Spec{Path: "/", External: out.External}, func(string) {}); err == nil {
 		t.Error("accepted an empty prefix as a source")
 	}
-	if err := stage.Check(t.Context(), stage.Spec{Out: true, Path: "/", External: "s3://no-such-bucket"}); err == nil {
+	noBucket := stage.Spec{Out: true, Path: "/", External: "s3://no-such-bucket"}
+	if err := stage.Check(t.Context(), noBucket, func(string) {}); err == nil {
 		t.Error("accepted a missing bucket")
 	}
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "wrong")
-	if err := stage.Check(t.Context(), out); err == nil || !strings.Contains(err.Error(), "credentials") {
+	if err := stage.Check(t.Context(), out, func(string) {}); !strings.Contains(fmt.Sprint(err), "credentials") {
 		t.Errorf("wrong secret: %v", err)
 	}
 }

@@ -166,7 +166,8 @@ func (f LocalFile) Attr() (posix.Attr, error) {
 
 // SetAttrs implements [File].
 func (f LocalFile) SetAttrs(mode fs.FileMode, mtime posix.Time) error {
-	if err := os.Chtimes(f.ProcPath(), time.Time{}, mtime.Time()); err != nil {
+	// File systems on libfuse 2 silently ignore a call that sets only one of the times.
+	if err := os.Chtimes(f.ProcPath(), time.Now(), mtime.Time()); err != nil {
 		return pathError("chtimes", f.Name(), errors.Unwrap(err))
 	}
 	return f.Chmod(mode)
@@ -177,7 +178,15 @@ func (f LocalFile) SetAttrs(mode fs.FileMode, mtime posix.Time) error {
 const concurrentStats = 16
 
 // ReadPage implements [File]. It calls lstat concurrently, since each is a round trip on a shared file system.
-func (f LocalFile) ReadPage() ([]fs.FileInfo, error) {
+func (f LocalFile) ReadPage() ([]fs.FileInfo, error) { return f.readPage(func(string) {}) }
+
+// ReadFreshPage is ReadPage with [RefreshAttrs] for each name.
+func (f LocalFile) ReadFreshPage() ([]fs.FileInfo, error) {
+	fd := int(f.Fd())
+	return f.readPage(func(name string) { RefreshAttrs(fd, name) })
+}
+
+func (f LocalFile) readPage(beforeStat func(name string)) ([]fs.FileInfo, error) {
 	names, err := f.Readdirnames(PageEntries)
 	if err != nil {
 		return nil, err
@@ -198,6 +207,7 @@ func (f LocalFile) ReadPage() ([]fs.FileInfo, error) {
 	for first := range min(concurrentStats, len(names)) {
 		g.Go(func() (err error) {
 			for i := first; i < len(names); i += concurrentStats {
+				beforeStat(names[i])
 				infos[i], err = dir.Lstat(names[i])
 				if err != nil && !os.IsNotExist(err) {
 					// The error has only the name within dir, so it is rebuilt with the path that the user knows.

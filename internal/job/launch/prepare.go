@@ -63,8 +63,9 @@ func (j *Job) checkArguments(ctx context.Context, dirs ...string) error {
 	}
 
 	// stage.Check creates a missing destination. specs has the sources first, so a mistyped one fails before that.
+	warn := func(line string) { fmt.Fprintln(j.Log, "benchfs:", line) }
 	for _, spec := range specs {
-		if err := stage.Check(ctx, spec); err != nil {
+		if err := stage.Check(ctx, spec, warn); err != nil {
 			return err
 		}
 	}

@@ -466,7 +466,7 @@ func TestOnlyNewBytesBreakARead(t *testing.T) {
 
 func TestServerWithoutCopiesIsRefused(t *testing.T) {
 	startFakeBucket(t)
-	err := openBucket(t, "s3://bucket/run").CheckWritable(t.Context())
+	_, err := openBucket(t, "s3://bucket/run").Check(t.Context(), store.WorkDir)
 	if err == nil || !strings.Contains(err.Error(), "CopyObject") {
 		t.Errorf("got %v", err)
 	}

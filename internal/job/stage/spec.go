@@ -180,21 +180,22 @@ func (s Spec) WrapError(err error) error {
 }
 
 // Check verifies that the external side of s can be read or, if s.Out is set, written. It creates a missing destination
-// directory.
-func Check(ctx context.Context, s Spec) (err error) {
+// directory. warn gets a line about what a destination cannot keep. A drain's directory must not change yet, so the
+// drain completes that check once it has its work area.
+func Check(ctx context.Context, s Spec, warn func(string)) (err error) {
 	switch {
 	case !s.Out:
 		_, _, err = store.LocateSource(ctx, s.External)
 	case s.Drain && !s.IsS3():
 		err = checkDrainDir(s.External)
 	default:
-		err = checkDestination(ctx, s.External)
+		err = checkDestination(ctx, s, warn)
 	}
 	return s.AddHint(s.WrapError(err))
 }
 
-func checkDestination(ctx context.Context, external string) error {
-	location, err := store.Locate(ctx, external)
+func checkDestination(ctx context.Context, s Spec, warn func(string)) error {
+	location, err := store.Locate(ctx, s.External)
 	if err != nil {
 		return err
 	}
@@ -204,7 +205,18 @@ func checkDestination(ctx context.Context, external string) error {
 	}
 	defer dst.Close()
 
-	return dst.CheckWritable(ctx)
+	dir := "."
+	if s.IsS3() {
+		dir = store.WorkDir
+	}
+	limits, err := dst.Check(ctx, dir)
+	if err != nil && !errors.Is(err, store.ErrStaleCache) { // no job resumes from a stage-out
+		return err
+	}
+	if limits != 0 {
+		warn(filetree.Quote(s.External) + ": " + limits.String())
+	}
+	return nil
 }
 
 func checkDrainDir(dir string) error {

@@ -71,21 +71,21 @@ func TestParseRefusesSecretsWithoutRepeatingThem(t *testing.T) {
 
 func TestCheck(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "a", "b")
-	if err := Check(t.Context(), Spec{Path: "/", External: dir}); !errors.Is(err, fs.ErrNotExist) {
+	if err := Check(t.Context(), Spec{Path: "/", External: dir}, func(string) {}); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("missing source: %v", err)
 	}
 	for _, out := range []bool{true, false} {
-		if err := Check(t.Context(), Spec{Out: out, Path: "/", External: dir}); err != nil {
+		if err := Check(t.Context(), Spec{Out: out, Path: "/", External: dir}, func(string) {}); err != nil {
 			t.Error(err)
 		}
-		if err := Check(t.Context(), Spec{Out: out, Path: "/", External: os.DevNull}); err == nil {
+		if err := Check(t.Context(), Spec{Out: out, Path: "/", External: os.DevNull}, func(string) {}); err == nil {
 			t.Errorf("out=%v: accepted a device", out)
 		}
 	}
 	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
 		t.Errorf("the destination holds %v, %v", left, err)
 	}
-	if err := Check(t.Context(), Spec{Out: true, Path: "/", External: "/proc"}); err == nil {
+	if err := Check(t.Context(), Spec{Out: true, Path: "/", External: "/proc"}, func(string) {}); err == nil {
 		t.Error("accepted a destination that is not writable")
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 
@@ -132,7 +133,7 @@ func TestStageOneFile(t *testing.T) {
 		{External: wd + "/src/link", Path: wd + "/dst/link"},
 	} {
 		_, err := runStaging(t.Context(), spec)
-		treetest.Must(t, err, Check(t.Context(), spec))
+		treetest.Must(t, err, Check(t.Context(), spec, func(string) {}))
 	}
 	treetest.Check(t, "dst", "a=1", "link=3")
 }
@@ -202,7 +203,7 @@ func TestBucketSources(t *testing.T) {
 	if names, _ := filepath.Glob("dst/[ht]*"); fmt.Sprint(names) != "[dst/hadoop dst/typed]" {
 		t.Errorf("empty directories: %q", names)
 	}
-	err := Check(t.Context(), Spec{Out: true, Path: "/", External: "s3://bucket/out"})
+	err := Check(t.Context(), Spec{Out: true, Path: "/", External: "s3://bucket/out"}, func(string) {})
 	if err == nil || !strings.Contains(err.Error(), "cannot write") {
 		t.Errorf("read-only bucket: %v", err)
 	}
@@ -210,6 +211,7 @@ func TestBucketSources(t *testing.T) {
 
 func TestDestinationBucketMustBeReadable(t *testing.T) {
 	var objects atomic.Int64
+	var keys sync.Map
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		switch r.Method {
 		case http.MethodGet:
@@ -218,10 +220,11 @@ func TestDestinationBucketMustBeReadable(t *testing.T) {
 			fmt.Fprint(w, "<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>")
 		case http.MethodPut:
 			if r.Header.Get("X-Amz-Copy-Source") == "" {
+				keys.Store(r.URL.Path, true)
 				objects.Add(1)
 			}
 		case http.MethodDelete:
-			if !r.URL.Query().Has("uploadId") {
+			if _, existed := keys.LoadAndDelete(r.URL.Path); existed {
 				objects.Add(-1)
 			}
 			w.WriteHeader(http.StatusNoContent)
@@ -232,7 +235,7 @@ func TestDestinationBucketMustBeReadable(t *testing.T) {
 	defer server.Close()
 	useEndpoint(t, server.URL)
 
-	err := Check(t.Context(), Spec{Out: true, Path: "/", External: "s3://bucket/out"})
+	err := Check(t.Context(), Spec{Out: true, Path: "/", External: "s3://bucket/out"}, func(string) {})
 	if !strings.Contains(fmt.Sprint(err), "s3:GetObject") || objects.Load() != 0 {
 		t.Errorf("Check = %v, and left %d objects", err, objects.Load())
 	}

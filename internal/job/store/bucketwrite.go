@@ -6,7 +6,6 @@ import (
 	"crypto/md5"
 	"encoding/base64"
 	"encoding/hex"
-	"fmt"
 	"io"
 	"strings"
 
@@ -74,48 +73,6 @@ func (b *Bucket) put(ctx context.Context, e Entry, p payload) (string, error) {
 func (b *Bucket) putKey(ctx context.Context, key string, p payload, options minio.PutObjectOptions) (string, error) {
 	info, err := b.s3.PutObject(ctx, b.name, key, b.newBody(p), int64(len(p.data)), p.base64Sum(), "", options)
 	return info.ETag, err
-}
-
-// CheckWritable implements [Store]. It starts an upload, which, unlike an object, is invisible among the results and
-// can be removed without the permission to delete.
-func (b *Bucket) CheckWritable(ctx context.Context) error {
-	e := Entry{Path: newTempName(Entry{})}
-	u, err := b.Begin(ctx, e, false, "")
-	if err != nil {
-		return fmt.Errorf("cannot write to the bucket: %w", err)
-	}
-
-	b.Discard(e, u.Temp)
-	return b.checkCopyable(ctx)
-}
-
-// checkCopyable verifies that new objects can be read, and copied to their names. It needs a real one, because the
-// response for a missing key depends on the permission to list.
-func (b *Bucket) checkCopyable(ctx context.Context) error {
-	probe := Entry{Path: WorkDir + "/" + newTempName(Entry{})}
-	if _, err := b.Put(ctx, probe, nil); err != nil {
-		return fmt.Errorf("cannot write to the bucket: %w", err)
-	}
-	_, err := b.Stat(ctx, probe.Path)
-
-	// A server that does not know copies takes one for an empty upload, which would destroy the old results.
-	key := b.Key(probe.Path)
-	header := map[string]string{"X-Amz-Metadata-Directive": "REPLACE"}
-	_, copyErr := b.s3.CopyObject(ctx, b.name, key, b.name, key, header,
-		minio.CopySrcOptions{}, minio.PutObjectOptions{})
-
-	// Credentials that cannot delete leave one more empty object in the work area.
-	cleanup, cancel := context.WithTimeout(context.WithoutCancel(ctx), timing.CleanupTimeout)
-	defer cancel()
-	_ = b.s3.RemoveObject(cleanup, b.name, key, minio.RemoveObjectOptions{})
-
-	if err != nil {
-		return fmt.Errorf("cannot read from the bucket, as publishing in it requires (s3:GetObject): %w", err)
-	}
-	if copyErr != nil {
-		return fmt.Errorf("cannot copy within the bucket, as publishing in it requires (CopyObject): %w", copyErr)
-	}
-	return nil
 }
 
 // NewTemp implements [Store]. An object appears whole, and needs no temporary name.

@@ -18,6 +18,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/test/support/s3server"
 	"github.com/benchfs/benchfs/test/support/sandbox"
+	"github.com/benchfs/benchfs/test/support/storage"
 	"github.com/benchfs/benchfs/test/support/tier"
 	"github.com/benchfs/benchfs/test/support/treetest"
 )
@@ -28,7 +29,7 @@ func TestMain(m *testing.M) {
 }
 
 func TestTreeConforms(t *testing.T) {
-	runConformance(t, func(t *testing.T) string { return t.TempDir() })
+	runConformance(t, storage.Kind{}, func(t *testing.T) string { return t.TempDir() })
 }
 
 func TestBucketConforms(t *testing.T) {
@@ -36,12 +37,50 @@ func TestBucketConforms(t *testing.T) {
 	endpoint, _ := s3server.Start(t)
 	t.Setenv("AWS_ENDPOINT_URL_S3", endpoint)
 
-	runConformance(t, func(t *testing.T) string { return store.S3Scheme + s3server.Bucket + "/" + t.Name() })
+	runConformance(t, storage.Kind{}, func(t *testing.T) string {
+		return store.S3Scheme + s3server.Bucket + "/" + t.Name()
+	})
+}
+
+func TestStorageConforms(t *testing.T) {
+	tier.Require(t, tier.Long)
+	for _, kind := range storage.Select(t) {
+		if kind.Refusal != "" {
+			continue // see TestDestinations in test/e2e
+		}
+		t.Run(kind.Name, func(t *testing.T) {
+			server := kind.Start(t)
+			runConformance(t, kind, func(t *testing.T) string {
+				if kind.IsS3 {
+					t.Setenv("AWS_ENDPOINT_URL_S3", server.S3.EndpointURL().String())
+					return store.S3Scheme + s3server.Bucket + "/" + t.Name()
+				}
+				dir, err := os.MkdirTemp(server.Clients[0], "")
+				treetest.Must(t, err)
+				return dir
+			})
+		})
+	}
+}
+
+// subject is a store with the limits that its check must report. They excuse it from nothing else.
+type subject struct {
+	store.Store
+	limits       store.Limits
+	losesMarkers bool
+}
+
+// roundMtime returns the time that the store must keep for t.
+func (s subject) roundMtime(t posix.Time) posix.Time {
+	if s.limits.Has(store.NoExactMtimes) {
+		return t - t%1e9
+	}
+	return t
 }
 
 // runConformance tests the contract of a store. newLocation returns the path or URL of an empty one.
-func runConformance(t *testing.T, newLocation func(*testing.T) string) {
-	for name, test := range map[string]func(*testing.T, store.Store){
+func runConformance(t *testing.T, kind storage.Kind, newLocation func(*testing.T) string) {
+	for name, test := range map[string]func(*testing.T, subject){
 		"attributes":   testAttributes,
 		"listing":      testListing,
 		"changed":      testChangedFile,
@@ -50,7 +89,9 @@ func runConformance(t *testing.T, newLocation func(*testing.T) string) {
 		"discarded":    testDiscardedCopy,
 		"checks":       testChecksLeaveNothing,
 	} {
-		t.Run(name, func(t *testing.T) { test(t, openStore(t, newLocation(t))) })
+		t.Run(name, func(t *testing.T) {
+			test(t, subject{openStore(t, newLocation(t)), kind.Limits, kind.LosesMarkers})
+		})
 	}
 }
 
@@ -101,13 +142,13 @@ func putFile(t *testing.T, s store.Store, name, data string) store.Entry {
 	return e
 }
 
-func checkFile(t *testing.T, s store.Store, want store.Entry, data []byte) {
+func checkFile(t *testing.T, s subject, want store.Entry, data []byte) {
 	t.Helper()
 	got, statErr := s.Stat(t.Context(), want.Path)
 	stored, readErr := store.ReadAll(t.Context(), s, want.Path)
 	treetest.Must(t, statErr, readErr)
 
-	if got.Mode != want.Mode || got.Mtime != want.Mtime || !bytes.Equal(stored, data) {
+	if got.Mode != want.Mode || got.Mtime != s.roundMtime(want.Mtime) || !bytes.Equal(stored, data) {
 		t.Errorf("found %+v with %.20q, want %+v with %.20q", got, stored, want, data)
 	}
 }
@@ -127,15 +168,23 @@ func checkListing(t *testing.T, s store.Store, dir string, want ...string) {
 	}
 }
 
-func testAttributes(t *testing.T, s store.Store) {
+func testAttributes(t *testing.T, s subject) {
 	for bit := range 12 {
 		data := treetest.RandomBytes(bit * 1000)
 		src, e := createSource(t, "a b+%é", data)
 		e.Mode = filemode.FromPosix(0o400|1<<bit) &^ fs.ModeType
 		e.Mtime = posix.Time(bit-1) * 123456789123456789
+		if s.limits.Has(store.NoEarlyMtimes) {
+			e.Mtime = max(e.Mtime, 1e9)
+		}
 
 		treetest.Must(t, copyFile(t.Context(), src, s, sendAsJSON(t, e)))
 		checkFile(t, s, e, data)
+	}
+
+	// Publishing creates links by itself, and leaves their times alone on such storage. TestDestinations covers that.
+	if s.limits.Has(store.NoSymlinkMtimes) {
+		return
 	}
 
 	src, _ := createSource(t, "f", nil)
@@ -145,7 +194,7 @@ func testAttributes(t *testing.T, s store.Store) {
 	checkFile(t, s, link, []byte("/no/../\xff"))
 }
 
-func testListing(t *testing.T, s store.Store) {
+func testListing(t *testing.T, s subject) {
 	dir := store.Entry{Path: "d", Mode: fs.ModeDir | fs.ModeSticky | 0o750, Mtime: 1234567890123456789}
 	names := make([]string, filetree.PageEntries+1)
 	for i := range names {
@@ -153,7 +202,7 @@ func testListing(t *testing.T, s store.Store) {
 	}
 
 	// Directories are the one thing that the two kinds create differently.
-	switch s := s.(type) {
+	switch s := s.Store.(type) {
 	case *store.Tree:
 		treetest.Must(t, s.MakeDir(t.Context(), dir, nil))
 		for _, name := range names {
@@ -172,7 +221,9 @@ func testListing(t *testing.T, s store.Store) {
 	putFile(t, s, "d2", "neighbor")
 	checkListing(t, s, ".", "d", "d2")
 	checkListing(t, s, "d", names...)
-	if got, err := s.StatDir(t.Context(), "d"); err != nil || got.Mode != dir.Mode || got.Mtime != dir.Mtime {
+	dir.Mtime = s.roundMtime(dir.Mtime)
+	got, err := s.StatDir(t.Context(), "d")
+	if err != nil || !s.losesMarkers && (got.Mode != dir.Mode || got.Mtime != dir.Mtime) {
 		t.Errorf("StatDir = %+v, %v, want %+v", got, err, dir)
 	}
 
@@ -183,7 +234,7 @@ func testListing(t *testing.T, s store.Store) {
 	}
 }
 
-func testChangedFile(t *testing.T, s store.Store) {
+func testChangedFile(t *testing.T, s subject) {
 	old := putFile(t, s, "f", "first")
 	var got string
 	read := func(e store.Entry) error {
@@ -220,7 +271,7 @@ func (c cancelingSource) Read(ctx context.Context, e *store.Entry, s store.Span,
 	return c.Source.Read(ctx, e, s, visit)
 }
 
-func testFailedCopy(t *testing.T, s store.Store) {
+func testFailedCopy(t *testing.T, s subject) {
 	old := putFile(t, s, "f", "old")
 	src, e := createSource(t, "f", []byte("new"))
 
@@ -238,7 +289,7 @@ func testFailedCopy(t *testing.T, s store.Store) {
 }
 
 // The first attempt leaves one range right, one wrong and one missing.
-func testResumedCopy(t *testing.T, s store.Store) {
+func testResumedCopy(t *testing.T, s subject) {
 	const partBytes = 5 << 20 // the least that S3 takes
 	ctx := t.Context()
 	spans := []store.Span{{Len: partBytes}, {Off: partBytes, Len: partBytes}, {Off: 2 * partBytes, Len: 1}}
@@ -276,7 +327,7 @@ func testResumedCopy(t *testing.T, s store.Store) {
 	checkListing(t, s, ".", "f")
 }
 
-func testDiscardedCopy(t *testing.T, s store.Store) {
+func testDiscardedCopy(t *testing.T, s subject) {
 	src, e := createSource(t, "f", []byte("data"))
 	u, err := s.Begin(t.Context(), e, false, "")
 	treetest.Must(t, err)
@@ -289,8 +340,10 @@ func testDiscardedCopy(t *testing.T, s store.Store) {
 	checkListing(t, s, ".")
 }
 
-func testChecksLeaveNothing(t *testing.T, s store.Store) {
-	treetest.Must(t, s.CheckWritable(t.Context()))
+func testChecksLeaveNothing(t *testing.T, s subject) {
+	if limits, err := s.Check(t.Context(), "."); err != nil || limits != s.limits {
+		t.Errorf("Check = %q, %v, want %q", limits, err, s.limits)
+	}
 
 	proof, err := s.Identify(t.Context())
 	treetest.Must(t, err, s.Probe(t.Context(), sendAsJSON(t, proof)))

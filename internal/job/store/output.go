@@ -240,7 +240,7 @@ func (o *output) commitSymlink(ctx context.Context, e Entry, target string) erro
 	if err := o.createName(func(name string) error { return fsys.Symlink(target, name) }); err != nil {
 		return err
 	}
-	if err := IgnoreUnsupported(fsys.Lchtimes(cmp.Or(o.temp, o.name), time.Time{}, e.Mtime.Time())); err != nil {
+	if err := IgnoreUnsupported(fsys.Lchtimes(cmp.Or(o.temp, o.name), time.Now(), e.Mtime.Time())); err != nil {
 		return err
 	}
 	return o.publish(ctx, e)

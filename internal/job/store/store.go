@@ -69,9 +69,9 @@ type Store interface {
 	// leaves what it cannot remove to a later copy.
 	Discard(e Entry, temp string)
 
-	// CheckWritable verifies that the store accepts new files, and in S3 that they can be read. It creates one, and
-	// removes it again.
-	CheckWritable(ctx context.Context) error
+	// Check tries what publishing needs on temporary files in dir, which it removes again. It returns what the storage
+	// cannot keep, or an error with advice if it cannot be a destination.
+	Check(ctx context.Context, dir string) (Limits, error)
 
 	// Identify returns a proof for Probe without writing anything. It lasts until the top changes.
 	Identify(ctx context.Context) (Proof, error)

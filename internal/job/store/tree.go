@@ -60,14 +60,30 @@ func (t *Tree) open(name string, flag int) (filetree.File, error) {
 	if name != t.top {
 		flag |= unix.O_NOFOLLOW
 	}
+	t.refreshAttrs(name)
 	return t.fs.OpenFile(name, flag|unix.O_NONBLOCK, 0o600)
+}
+
+// isDestination reports whether the tree is that of a drain. Other hosts change its files, so attributes that this one
+// has cached would make a job resume from a truncated file, or take a good one for changed.
+func (t *Tree) isDestination() bool { return t.options.Drained || t.options.StableVersions }
+
+// refreshAttrs takes a result of Join.
+func (t *Tree) refreshAttrs(name string) {
+	if !t.isDestination() {
+		return
+	}
+	if root := t.Root(); root != nil {
+		name = filetree.Join(root.Name(), name)
+	}
+	filetree.RefreshAttrs(unix.AT_FDCWD, name)
 }
 
 // newEntry applies the options to the result of [NewEntry].
 func (t *Tree) newEntry(name string, info fs.FileInfo) Entry {
 	e := NewEntry(name, info)
 
-	if t.options.Drained || t.options.StableVersions {
+	if t.isDestination() {
 		e.Version = e.StableVersion()
 	}
 
@@ -138,8 +154,13 @@ func (t *Tree) ListInfos(ctx context.Context, dir string, visit func([]fs.FileIn
 	}
 	defer f.Close()
 
+	readPage := f.ReadPage
+	if local, ok := f.(filetree.LocalFile); ok && t.isDestination() {
+		readPage = local.ReadFreshPage
+	}
+
 	for ctx.Err() == nil {
-		infos, err := f.ReadPage()
+		infos, err := readPage()
 		if err == io.EOF {
 			return nil
 		}
@@ -158,6 +179,7 @@ func (t *Tree) Stat(_ context.Context, name string) (Entry, error) {
 		stat = t.fs.Stat
 	}
 
+	t.refreshAttrs(t.Join(name))
 	info, err := stat(t.Join(name))
 	if err != nil {
 		return Entry{}, err

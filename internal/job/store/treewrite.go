@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"io/fs"
 	"os"
 	"path"
@@ -17,17 +16,6 @@ import (
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
-
-// CheckWritable implements [Store].
-func (t *Tree) CheckWritable(context.Context) error {
-	_, remove, err := t.PlaceProof(".")
-	if err != nil {
-		return fmt.Errorf("cannot create files there: %w", dropPath(err))
-	}
-
-	remove()
-	return nil
-}
 
 // MakeDir ensures that dir exists and that its owner can write to it, until [Tree.FinishDir] sets its mode. old is the
 // entry that was listed in its place, or nil. It returns [ErrNotDir] for anything else at that path, so a caller that
@@ -266,7 +254,7 @@ func (t *Tree) CopyRange(ctx context.Context, src Source, p Piece) (Receipt, err
 
 	// A client of MooseFS reports the time of its last write in the background, even after a sync and a close. That
 	// would replace the mtime that Commit sets from another host. Setting the time here cancels the report.
-	return r, IgnoreUnsupported(t.fs.Lchtimes(string(p.Temp), time.Time{}, p.File.Mtime.Time()))
+	return r, IgnoreUnsupported(t.fs.Lchtimes(string(p.Temp), time.Now(), p.File.Mtime.Time()))
 }
 
 func (t *Tree) fillRange(ctx context.Context, src Source, p Piece, out *output) (Receipt, error) {

@@ -113,6 +113,11 @@ func (b *bucket) readObject(key string) (e entry, _ error) {
 	return e, err
 }
 
+func (b *bucket) lacks(name string) bool {
+	_, err := b.client.StatObject(context.Background(), s3server.Bucket, b.prefix+name, minio.StatObjectOptions{})
+	return minio.ToErrorResponse(err).Code == minio.NoSuchKey
+}
+
 func (b *bucket) isPublishing() (bool, error) {
 	objects, err := b.list(workDir + "/tx.")
 	var keys []string

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"os/exec"
 	"path"
 	"runtime"
 	"slices"
@@ -12,13 +13,12 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/minio/minio-go/v7"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/test/e2e"
 	"github.com/benchfs/benchfs/test/support/hosts"
-	"github.com/benchfs/benchfs/test/support/s3server"
 	"github.com/benchfs/benchfs/test/support/sandbox"
+	"github.com/benchfs/benchfs/test/support/storage"
 	"github.com/benchfs/benchfs/test/support/tier"
 )
 
@@ -53,10 +53,15 @@ func TestCampaign(t *testing.T) {
 		count = "100"
 	}
 
+	kinds := slices.DeleteFunc(storage.Select(t), func(k storage.Kind) bool { return k.Refusal != "" })
+	if len(kinds) == 0 {
+		t.Fatal("a drain refuses all of the selected storage")
+	}
+
 	var plans []plan
 	for first := range strings.SplitSeq(firsts, ",") {
 		for i := range parseNumber(t, cmp.Or(os.Getenv("BENCHFS_TEST_DRAIN_SEEDS"), count)) {
-			p := newPlan(uint64(parseNumber(t, first) + i))
+			p := newPlan(uint64(parseNumber(t, first)+i), kinds)
 			if len(plans) == 0 || plans[len(plans)-1].first != p.first {
 				plans = append(plans, p)
 			}
@@ -65,13 +70,17 @@ func TestCampaign(t *testing.T) {
 
 	total := runPlans(t, plans)
 	if len(plans)*seriesLength >= 200 {
-		requireCoverage(t, total, roundsSeen, killsInPublish, killsInRecovery, failovers, lazyRestores, readsChecked)
+		requireCoverage(t, total, roundsSeen, killsInPublish, killsInRecovery, failovers, lazyRestores, readsChecked,
+			lookups)
 	}
 }
 
 // TestKills runs a few jobs without faults, whose outcome does not depend on the speed of the machine.
 func TestKills(t *testing.T) {
 	tier.Require(t, tier.E2E)
+	if _, err := exec.LookPath("minio"); err != nil {
+		t.Skip("needs minio")
+	}
 	preempted := jobPlan{
 		seed: 1, replicas: 2, ranks: maxRanks, waits: true, pause: pauseToWait,
 		overflow: overflowBeforeFaults, ending: killAfterWait,
@@ -86,8 +95,8 @@ func TestKills(t *testing.T) {
 	recovered.isRecovered = true
 
 	total := runPlans(t, []plan{
-		{first: 1, jobs: []jobPlan{preempted, crashed}},
-		{first: 3, jobs: []jobPlan{recovered}, isS3: true},
+		{first: 1, jobs: []jobPlan{preempted, crashed}, storage: storage.Find(t, "tmpfs")},
+		{first: 3, jobs: []jobPlan{recovered}, storage: storage.Find(t, "minio")},
 	})
 	requireCoverage(t, total, roundsSeen, killsInPublish, releases, fetches, spaceWaits, readsChecked)
 }
@@ -103,9 +112,11 @@ func requireCoverage(t *testing.T, total *summary, counts ...string) {
 func runPlans(t *testing.T, plans []plan) *summary {
 	hosts.Require(t)
 	bin := e2e.Build(t)
-	var s3 *minio.Client
-	if slices.ContainsFunc(plans, func(p plan) bool { return p.isS3 }) {
-		_, s3 = s3server.Start(t)
+	servers := map[string]*storage.Server{}
+	for _, p := range plans {
+		if servers[p.storage.Name] == nil {
+			servers[p.storage.Name] = p.storage.Start(t)
+		}
 	}
 
 	// A job that is starved has more rounds and more steps, so too many at once take longer in all.
@@ -118,7 +129,7 @@ func runPlans(t *testing.T, plans []plan) *summary {
 			if i >= runtime.NumCPU() {
 				hosts.AwaitSpareCPU()
 			}
-			t.Run(fmt.Sprint(p.first), func(t *testing.T) { runPlan(t, p, bin, s3, total) })
+			t.Run(fmt.Sprint(p.first), func(t *testing.T) { runPlan(t, p, bin, servers[p.storage.Name], total) })
 			return nil
 		})
 	}
@@ -128,8 +139,8 @@ func runPlans(t *testing.T, plans []plan) *summary {
 	return total
 }
 
-func runPlan(t *testing.T, p plan, bin string, s3 *minio.Client, total *summary) {
-	r, err := execute(p, bin, s3, total)
+func runPlan(t *testing.T, p plan, bin string, server *storage.Server, total *summary) {
+	r, err := execute(p, bin, server, total)
 	if r.last == nil {
 		t.Fatal(err)
 	} else if err != nil {
@@ -140,7 +151,8 @@ func runPlan(t *testing.T, p plan, bin string, s3 *minio.Client, total *summary)
 		return
 	}
 
-	text := fmt.Sprintf("seed %d, S3 %t, large %t:\n%s", r.last.seed, p.isS3, p.isLarge, formatFindings(r.findings))
+	total.add("seeds with a violation on "+server.Name, 1)
+	text := fmt.Sprintf("seed %d on %s, large %t:\n%s", r.last.seed, server.Name, p.isLarge, formatFindings(r.findings))
 	t.Error(text)
 	lines := []string{text, r.log}
 	for _, c := range r.last.calls {

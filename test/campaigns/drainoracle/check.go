@@ -9,6 +9,9 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/test/support/storage"
 )
 
 // violation is a kind of broken promise.
@@ -20,6 +23,8 @@ const (
 	tooOld          violation = "older than promised"
 	editLost        violation = "owner's edit lost"
 	unlikeMount     violation = "mount and destination differ"
+	nameAbsent      violation = "a reader missed a name that always existed"
+	followerMisled  violation = "a follower did not get the log"
 	wrongRead       violation = "wrong result of a read"
 	notExercised    violation = "full disks without their effects"
 	stalled         violation = "no progress"
@@ -57,6 +62,8 @@ type evidence struct {
 	promises []promise
 	edits    []edit
 	samples  []sample
+
+	storage storage.Kind // each job must announce its limits
 
 	lossyFrom int64 // the time of the first fault by which a mount may lose changes, or 0
 
@@ -102,14 +109,20 @@ type comparison struct {
 	lostEdits   [][]string
 }
 
+// findFloor returns the time up to which the destination had to include all calls at some moment.
+func (e *evidence) findFloor(at int64) (floor int64) {
+	for _, p := range e.promises {
+		if p.from <= at {
+			floor = max(floor, p.covers)
+		}
+	}
+	return floor
+}
+
 func (e *evidence) prepare(s sample) *comparison {
 	c := &comparison{sample: s, job: e, edited: map[string]int64{}, foreign: map[string]bool{}}
 	c.overwritten = map[string]int64{}
-	for _, p := range e.promises {
-		if p.from <= s.begin {
-			c.floor = max(c.floor, p.covers)
-		}
-	}
+	c.floor = e.findFloor(s.begin)
 
 	for _, ed := range e.edits {
 		if ed.at > s.begin {
@@ -197,7 +210,8 @@ func (c *comparison) diffAttributes(s state, names map[string]ino) (diffs []stri
 			continue
 		}
 
-		if other, seen := nameByIno[i]; seen && c.tree[other].File != got.File {
+		keepsLinks := !c.job.storage.Limits.Has(store.NoHardLinks)
+		if other, seen := nameByIno[i]; seen && keepsLinks && c.tree[other].File != got.File {
 			diffs = append(diffs, describe(name, i, "should be a hard link to %q", other))
 		}
 		if other, seen := nameByFile[got.File]; seen && names[other] != i {
@@ -206,7 +220,7 @@ func (c *comparison) diffAttributes(s state, names map[string]ino) (diffs []stri
 		nameByIno[i] = name
 		nameByFile[got.File] = name
 
-		if (got.Bare || got.Adopted) && want.mayBeBare {
+		if (got.Bare || got.Adopted) && want.mayBeBare || got.Bare && isDir(got.Mode) && c.job.storage.LosesMarkers {
 			continue
 		}
 		if got.Mode != want.mode {
@@ -223,10 +237,22 @@ func (c *comparison) allowsMtime(want inode, got int64) bool {
 	if isDir(want.mode) && slices.Contains(c.dirMtimes, got) {
 		return true
 	}
-	if !want.isStamped {
-		return got == want.mtime.begin
+	if isSymlink(want.mode) && c.job.storage.Limits.Has(store.NoSymlinkMtimes) {
+		return true
 	}
-	return got+int64(c.job.early) >= want.mtime.begin && got-int64(c.job.late) <= want.mtime.end
+	if want.mtime.end <= 0 && c.job.storage.Limits.Has(store.NoEarlyMtimes) {
+		return true
+	}
+
+	round := func(t int64) int64 { return t }
+	if c.job.storage.Limits.Has(store.NoExactMtimes) {
+		round = func(t int64) int64 { return t - t%int64(time.Second) }
+	}
+	got = round(got) // the directory behind sshfs shows more than any client
+	if !want.isStamped {
+		return got == round(want.mtime.begin)
+	}
+	return got >= round(want.mtime.begin-int64(c.job.early)) && got-int64(c.job.late) <= want.mtime.end
 }
 
 func describe(name string, i ino, format string, args ...any) string {
@@ -290,10 +316,10 @@ func (t tree) complete(destination tree) {
 	}
 }
 
-// diffTrees describes all differences between two trees, down to the nanosecond, or returns "".
-func diffTrees(got, want tree) string {
+// diffTrees describes all differences between two trees, except those that the storage causes, or returns "".
+func diffTrees(got, want tree, kind storage.Kind) string {
 	s := newState(want)
 	names := s.list(topDir)
-	c := new(evidence).prepare(sample{tree: got})
+	c := (&evidence{storage: kind}).prepare(sample{tree: got})
 	return formatDiffs(c.diffContents(s, names, math.MaxInt)) + formatDiffs(c.diffAttributes(s, names))
 }

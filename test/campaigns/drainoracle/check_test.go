@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/test/support/jobfault"
+	"github.com/benchfs/benchfs/test/support/storage"
 )
 
 const (
@@ -288,8 +289,8 @@ func readUnlocked(dir string) (tree, error) {
 func TestPlansCoverAllFaults(t *testing.T) {
 	var all strings.Builder
 	for seed := uint64(1); seed <= 500; seed += seriesLength {
-		p := newPlan(seed)
-		if !reflect.DeepEqual(p, newPlan(seed)) {
+		p := newPlan(seed, []storage.Kind{{Name: "tmpfs"}})
+		if !reflect.DeepEqual(p, newPlan(seed, []storage.Kind{{Name: "tmpfs"}})) {
 			t.Fatalf("seed %d has two plans", seed)
 		}
 		for _, j := range p.jobs {

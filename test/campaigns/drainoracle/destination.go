@@ -25,6 +25,8 @@ const (
 type destination interface {
 	// read returns all but the work area, under the names that are stored.
 	read() (tree, error)
+	// lacks reports whether a single lookup finds that a stored name does not exist.
+	lacks(name string) bool
 	// isPublishing reports whether there is an unfinished commit record.
 	isPublishing() (bool, error)
 	// write creates or replaces a file, or overwrites it in place.
@@ -85,6 +87,11 @@ func readLive(d destination) (tree, error) {
 type directory string
 
 func (d directory) read() (tree, error) { return readTree(string(d), workDir) }
+
+func (d directory) lacks(name string) bool {
+	_, err := os.Lstat(path.Join(string(d), name))
+	return errors.Is(err, unix.ENOENT) || errors.Is(err, unix.ENOTDIR)
+}
 
 func (d directory) isPublishing() (bool, error) {
 	names, err := filepath.Glob(path.Join(string(d), workDir, "tx.*", "*"))

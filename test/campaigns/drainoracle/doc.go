@@ -13,6 +13,8 @@
 //   - Each sample of the destination must equal one of those states, and include all that preceded the last successful
 //     'benchfs drain wait' (check.go). The only other files allowed are the owner's edits, and none may be missing.
 //   - Each read must return what its file held after all calls that had returned (read.go).
+//   - A reader at the destination must find each name that all those states have, at its first attempt. It keeps a log
+//     open there, and must get all that is appended to it (reader.go).
 //
 // The disks are small and mostly full, so the drain keeps releasing the files that the programs use (space.go).
 //

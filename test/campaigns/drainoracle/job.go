@@ -62,6 +62,7 @@ type job struct {
 	struck     bool // a fault that is not harmless has been delivered
 
 	hasBallast bool
+	reader     reader
 }
 
 // runJob leaves no process behind.
@@ -70,6 +71,12 @@ func (r *runner) runJob(p jobPlan) (err error) {
 	j.alive, j.markDead = context.WithCancel(context.Background())
 	defer func() { err = errors.Join(err, j.cleanUp()) }()
 
+	// The reader also watches the last round, which follows the end of j.alive.
+	j.reader.destination = r.destination
+	reading, stopReading := context.WithCancel(context.Background())
+	defer stopReading()
+
+	logged := len(r.readLog())
 	if err := j.launch(); err != nil {
 		return err
 	}
@@ -79,9 +86,7 @@ func (r *runner) runJob(p jobPlan) (err error) {
 	}
 
 	j.counts.add("seeds", 1)
-	if j.isS3 {
-		j.counts.add("seeds with S3", 1)
-	}
+	j.counts.add("seeds on "+j.storage.Name, 1)
 	if !ok {
 		if status := j.awaitStatus(); status != statusKilled || j.crash == "" {
 			j.report(needlessFailure, "the job did not start: status %d", status)
@@ -90,7 +95,12 @@ func (r *runner) runJob(p jobPlan) (err error) {
 		return nil
 	}
 
+	if notice := j.storage.Limits.String(); !strings.Contains(j.readLog()[logged:], notice) {
+		j.report(wrongAttributes, "the job did not say: %s", notice)
+	}
+
 	j.startHistory(restored)
+	j.background.Go(func() { j.reader.run(reading) })
 	if j.startsFull {
 		j.addBallast()
 	}
@@ -233,6 +243,13 @@ func (j *job) checkRestore() (_ tree, ok bool) {
 	last.tree = maps.Clone(last.tree)
 	for name, e := range last.tree {
 		e.Adopted = isDir(e.Mode)
+
+		// Such a server shows no attributes, but the restore must have the right ones.
+		if isDir(e.Mode) && j.storage.LosesMarkers {
+			e.Mode = found[name].Mode
+			e.Mtime = found[name].Mtime
+			e.Bare = false
+		}
 		last.tree[name] = e
 	}
 
@@ -246,8 +263,9 @@ func (j *job) startHistory(found tree) {
 	j.clusterEnv = cluster.Env
 
 	j.evidence = &evidence{seed: j.seed, history: newHistory(found), early: max(0, -j.skew), late: max(0, j.skew)}
+	j.evidence.storage = j.storage
 	j.work = &workload{history: j.evidence.history, names: oddNames}
-	if !j.isS3 {
+	if !j.storage.IsS3 {
 		j.work.names = slices.Concat(oddNames, rawNames)
 	}
 	j.work.execute = func(host int, r request) (string, error) {
@@ -281,7 +299,7 @@ func (j *job) compareMount(when string) (_ tree, ok bool) {
 		}
 
 		mounted.Tree.complete(j.latest.tree)
-		diffs = diffTrees(j.latest.tree, mounted.Tree)
+		diffs = diffTrees(j.latest.tree, mounted.Tree, j.storage)
 		if diffs == "" {
 			return mounted.Tree, true
 		}
@@ -305,6 +323,7 @@ func (j *job) sampleLive(when string) bool {
 		return false
 	}
 
+	j.reader.stored.Store(&stored)
 	previous := j.latest
 	j.latest = sample{when, decode(stored), interval{begin, now()}}
 	j.latest.tree.shareData(previous.tree)
@@ -707,6 +726,7 @@ func (j *job) cleanUp() (err error) {
 
 	if j.work != nil {
 		j.counts.add("system calls", len(j.work.calls))
+		j.checkReader()
 	}
 	return err
 }

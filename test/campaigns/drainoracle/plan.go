@@ -8,6 +8,7 @@ import (
 
 	"github.com/benchfs/benchfs/test/support/hosts"
 	"github.com/benchfs/benchfs/test/support/jobfault"
+	"github.com/benchfs/benchfs/test/support/storage"
 )
 
 // ending is how a job ends, unless a fault or a failpoint ends it first.
@@ -109,17 +110,17 @@ const seriesLength = 5
 // plan is a series of jobs.
 type plan struct {
 	first   uint64 // the seed of the first job
-	isS3    bool
+	storage storage.Kind
 	isLarge bool
 	jobs    []jobPlan
 }
 
-// newPlan returns the series that includes a seed. Seeds start at 1. Every fifth series uses S3.
-func newPlan(seed uint64) plan {
+// newPlan returns the series that includes a seed. Seeds start at 1. The kinds of storage take turns.
+func newPlan(seed uint64, kinds []storage.Kind) plan {
 	series := (seed - 1) / seriesLength
-	p := plan{first: series*seriesLength + 1, isS3: series%5 == 1, isLarge: series%8 == 3}
+	p := plan{first: series*seriesLength + 1, storage: kinds[series%uint64(len(kinds))], isLarge: series%7 == 3}
 	for i := range uint64(seriesLength) {
-		p.jobs = append(p.jobs, drawJob(p.first+i, p.isS3))
+		p.jobs = append(p.jobs, drawJob(p.first+i, p.canFill()))
 	}
 
 	// One job of each series must show releases, fetches and waits. A failpoint could end it before that, and so could
@@ -135,7 +136,10 @@ func newPlan(seed uint64) plan {
 	return p
 }
 
-func drawJob(seed uint64, isS3 bool) jobPlan {
+// canFill reports whether the destination is on the site's own disk, which a fault can fill.
+func (p plan) canFill() bool { return p.storage.Name == "tmpfs" }
+
+func drawJob(seed uint64, canFill bool) jobPlan {
 	r := rand.New(rand.NewPCG(seed, 0))
 	p := jobPlan{
 		seed:        seed,
@@ -164,7 +168,7 @@ func drawJob(seed uint64, isS3 bool) jobPlan {
 		for count := pick(r, 1, 1, 2); len(p.faults) < count; {
 			// Without a majority of its hosts, a job only waits for its timeouts.
 			f := drawFault(r, p.launcher)
-			if isS3 && f.Action == jobfault.FillDestination || p.losesHost() && f.Action == jobfault.PowerOff {
+			if !canFill && f.Action == jobfault.FillDestination || p.losesHost() && f.Action == jobfault.PowerOff {
 				continue
 			}
 			p.faults = append(p.faults, f)

@@ -222,6 +222,7 @@ var stepKinds = []func(*program) []request{
 	(*program).drawUse, (*program).drawUse, (*program).drawUse, (*program).drawUse,
 	(*program).drawRead, (*program).drawRead, (*program).drawRead, (*program).drawRead,
 	(*program).drawLog, (*program).drawLog,
+	(*program).drawEvent, (*program).drawEvent,
 	(*program).drawTable, (*program).drawTable,
 	(*program).drawMkdir, (*program).drawMkdir,
 	(*program).drawRename, (*program).drawRename, (*program).drawRename,
@@ -277,6 +278,7 @@ func (p *program) pickName() string {
 func (p *program) pickExisting() (string, bool) {
 	dir := p.pickParent()
 	names := slices.Sorted(maps.Keys(p.stat(dir).children))
+	names = slices.DeleteFunc(names, func(name string) bool { return name == eventsFile })
 	if len(names) == 0 {
 		return dir, false
 	}

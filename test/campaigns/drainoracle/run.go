@@ -13,11 +13,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/minio/minio-go/v7"
-
 	"github.com/benchfs/benchfs/test/support/hosts"
 	"github.com/benchfs/benchfs/test/support/s3server"
 	"github.com/benchfs/benchfs/test/support/sandbox"
+	"github.com/benchfs/benchfs/test/support/storage"
 )
 
 const (
@@ -54,10 +53,10 @@ type runner struct {
 
 // execute runs a plan with the binaries in bin, up to the first job with a violation. An error is a failure of the
 // harness.
-func execute(p plan, bin string, s3 *minio.Client, counts *summary) (_ result, err error) {
+func execute(p plan, bin string, server *storage.Server, counts *summary) (_ result, err error) {
 	// Each daemon allocates a reserve in proportion to its disk, which takes CPU time in memory.
 	cfg := hosts.Config{Hosts: numHosts, Bin: bin, DiskBytes: 512 << 20}
-	if p.isS3 {
+	if server.IsS3 {
 		cfg.Hosts++ // for the relay, which no fault must reach
 	}
 	site, err := hosts.Open(cfg)
@@ -76,10 +75,10 @@ func execute(p plan, bin string, s3 *minio.Client, counts *summary) (_ result, e
 	}
 	defer r.log.Close()
 
-	if err := r.createDestination(s3); err != nil {
+	if err := r.createDestination(server); err != nil {
 		return result{}, err
 	}
-	if p.isS3 {
+	if server.IsS3 {
 		go r.relay.run()
 		defer r.relay.settle()
 		defer r.relay.listener.Close()
@@ -88,28 +87,30 @@ func execute(p plan, bin string, s3 *minio.Client, counts *summary) (_ result, e
 	if err != nil {
 		return result{}, err
 	}
-	r.evidence = &evidence{seed: p.first, history: newHistory(empty)}
+	r.evidence = &evidence{seed: p.first, history: newHistory(empty), storage: server.Kind}
 
 	err = r.runJobs()
 	r.checkSamples()
 	return result{r.findings, strings.ReplaceAll(r.readLog(), path.Dir(site.Home), ""), r.evidence}, err
 }
 
-func (r *runner) createDestination(s3 *minio.Client) (err error) {
-	if !r.isS3 {
-		r.location = r.site.Shared.Dir + "/results"
-		r.destination = directory(r.location)
-		if err := os.Mkdir(r.location, 0o755); err != nil {
-			return err
+func (r *runner) createDestination(server *storage.Server) (err error) {
+	prefix := fmt.Sprint(r.first, "-", now())
+	if !server.IsS3 {
+		dir := path.Join(server.Direct, prefix)
+		r.location = path.Join(storage.HostDir, prefix)
+		if r.canFill() {
+			dir = r.site.Shared.Dir + "/results"
+			r.location = dir
 		}
-		return os.Chown(r.location, sandbox.UserID, sandbox.UserID)
+		r.destination = directory(dir)
+		return errors.Join(server.Bind(r.site), os.Mkdir(dir, 0o755), os.Chown(dir, sandbox.UserID, sandbox.UserID))
 	}
 
-	prefix := fmt.Sprint(r.first, "-", now())
 	r.location = "s3://" + s3server.Bucket + "/" + prefix
-	r.destination = &bucket{client: s3, prefix: prefix + "/", cache: map[objectVersion]entry{}}
+	r.destination = &bucket{client: server.S3, prefix: prefix + "/", cache: map[objectVersion]entry{}}
 
-	r.relay.server = s3.EndpointURL().Host
+	r.relay.server = server.S3.EndpointURL().Host
 	r.relay.listener, err = r.site.Hosts[numHosts].Listen()
 	if err != nil {
 		return err
@@ -259,7 +260,7 @@ func (r *runner) editDestination(mayReplace func(name string) bool) error {
 		}
 		old := stored[name]
 		isEdit := slices.ContainsFunc(r.evidence.edits, func(e edit) bool { return e.data == old.Data })
-		if isEdit || isSymlink(old.Mode) || strings.HasPrefix(name, survivorsPrefix) {
+		if isEdit || path.Base(name) == eventsFile || isSymlink(old.Mode) || strings.HasPrefix(name, survivorsPrefix) {
 			continue
 		}
 		if isRegular(old.Mode) && !mayReplace(name) {

@@ -18,6 +18,8 @@ const (
 	releases        = "files released"
 	fetches         = "files fetched"
 	spaceWaits      = "requests for space that had to wait"
+	lookups         = "lookups by a reader at the destination"
+	logsFollowed    = "logs followed at the destination"
 	readsChecked    = "reads checked"
 )
 

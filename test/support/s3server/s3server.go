@@ -33,9 +33,14 @@ func serverCommand(t *testing.T, addr, key, secret string) *exec.Cmd {
 // is not installed.
 func Start(t *testing.T) (url string, client *minio.Client) {
 	t.Helper()
+	ExportKeys(t)
+	return StartWithKeys(t, key, secret)
+}
+
+// ExportKeys puts the credentials of [Start] into the environment.
+func ExportKeys(t *testing.T) {
 	t.Setenv("AWS_ACCESS_KEY_ID", key)
 	t.Setenv("AWS_SECRET_ACCESS_KEY", secret)
-	return StartWithKeys(t, key, secret)
 }
 
 // StartWithKeys is like [Start] with other credentials, which it does not export.

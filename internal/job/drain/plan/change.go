@@ -18,6 +18,8 @@ type Change struct {
 	Dirs     []Dir    // the new and changed ones; sorted
 	Removals []Name   // each file and directory that goes, or gives way to one of the other kind; sorted
 	Devices  []string // are left out, since only root could create them
+
+	Unstorable []string // are left out too; see [Planner.Unstorable]
 }
 
 // Name is a path at the destination.
@@ -120,6 +122,10 @@ func (p *comparison) compare(path string, want *Node, have *entry, k *mark) (dif
 	}
 	if want != nil && (want.Attr.Mode.Type() == syscall.S_IFCHR || want.Attr.Mode.Type() == syscall.S_IFBLK) {
 		p.change.Devices = append(p.change.Devices, path)
+		want = nil
+	}
+	if want != nil && slices.Contains(p.Unstorable, want.Attr.Mode.Type()) {
+		p.change.Unstorable = append(p.change.Unstorable, path)
 		want = nil
 	}
 

@@ -31,6 +31,8 @@ type StageOut struct {
 	Only  string           // the name of that file, or ""
 	Links map[string]*Node // by path, what is copied in place of a symlink
 
+	Unstorable []posix.Mode // see [Planner.Unstorable]
+
 	Seeded   map[string]Copy // by path, what was staged in from the destination
 	IsInside bool            // the whole destination is within the source of a stage-in
 	IsLate   bool            // the destination may have newer results, as in a salvage run
@@ -88,6 +90,7 @@ func (p *Placement) MayBeEqual() bool {
 // Compare finds what the job has added or changed. It returns the number of special files, which it leaves out.
 func (s *StageOut) Compare() (special int) {
 	m := NewPlanner(nil, 0)
+	m.Unstorable = s.Unstorable
 	m.top = s.Top
 	if s.Only != "" {
 		m.top = newDirNode()
@@ -128,7 +131,7 @@ func (s *StageOut) Compare() (special int) {
 			s.add(s.claim(dir, name, f.Node))
 		}
 	}
-	return special + len(change.Devices)
+	return special + len(change.Devices) + len(change.Unstorable)
 }
 
 // isReplaced reports whether a later stage-in has found a file in place of a directory or of one of its ancestors.

@@ -247,13 +247,15 @@ func (b *bucket) removeDir(ctx context.Context, t *txn, name string) error {
 	// Two keys are enough to tell whether the marker is alone. An object that arrives later survives its deletion.
 	marker := name + "/"
 	below, err := b.listBelow(ctx, marker, 2)
-	if err != nil || len(below) == 0 {
+	if err != nil {
 		return err
 	}
-	if len(below) > 1 || below[0].Path != marker {
+	if len(below) > 1 || len(below) == 1 && below[0].Path != marker {
 		return errNotEmpty
 	}
 
+	// The marker is deleted even if none is listed. SeaweedFS has real directories, and refuses an object of the same
+	// name until then.
 	if err := t.checkHeld(ctx); err != nil {
 		return err
 	}

@@ -129,7 +129,9 @@ func (tr *tree) changeTop(ctx context.Context, change func(top *entry) error) er
 	if err != nil {
 		return err
 	}
-	return errors.Join(changeErr, tr.setAttrs(after, before.Mode, before.Mtime))
+
+	// The time is set even if it looks right; see finishDir.
+	return errors.Join(changeErr, tr.setMtime(".", before.Mtime), tr.setAttrs(after, before.Mode, after.Mtime))
 }
 
 func (tr *tree) writeTag() error {

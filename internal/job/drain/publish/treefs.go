@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -22,6 +23,7 @@ import (
 type tree struct {
 	store     *store.Tree
 	top       *os.File
+	limits    store.Limits
 	uid       int // this user, as the file system shows it
 	intercept interceptor
 	unlocking *sync.Mutex // see openSource
@@ -182,7 +184,7 @@ func (tr *tree) open(name string, flags int) (*os.File, error) {
 func (tr *tree) stat(_ context.Context, name string) (*entry, error) {
 	var info fs.FileInfo
 	err := tr.at(name, func(dir int, name string) (err error) {
-		info, err = os.Lstat(formatProcPath(dir, name))
+		info, err = filetree.LstatFresh(formatProcPath(dir, name))
 		return errors.Unwrap(err)
 	})
 	if err != nil {
@@ -313,6 +315,11 @@ func (tr *tree) unlink(name string) error {
 }
 
 func (tr *tree) link(from, to string) error {
+	// sshfs creates links, but shows them as separate files. A patch of one would silently change the others.
+	if tr.limits.Has(store.NoHardLinks) {
+		return &fs.PathError{Op: "link", Path: from, Err: unix.EOPNOTSUPP}
+	}
+
 	return tr.changePair("link", from, to, func(fromDir int, from string, toDir int, to string) error {
 		return unix.Linkat(fromDir, from, toDir, to, 0)
 	})
@@ -416,7 +423,8 @@ func (tr *tree) chmod(name string, mode fs.FileMode) error {
 }
 
 func (tr *tree) setMtime(name string, mtime posix.Time) error {
-	times := []unix.Timespec{{Nsec: unix.UTIME_OMIT}, unix.NsecToTimespec(int64(mtime))}
+	// File systems on libfuse 2 silently ignore a call that sets only one of the times.
+	times := []unix.Timespec{{Nsec: unix.UTIME_NOW}, unix.NsecToTimespec(int64(mtime))}
 	return store.IgnoreUnsupported(tr.change("utimes", name, func(dir int, name string) error {
 		return unix.UtimesNanoAt(dir, name, times, unix.AT_SYMLINK_NOFOLLOW)
 	}))
@@ -463,6 +471,11 @@ func ignoreNoACL(err error) error {
 
 // setAttrs changes only what differs from e. Any chmod by a user outside its group would clear a setgid bit.
 func (tr *tree) setAttrs(e *entry, mode fs.FileMode, mtime posix.Time) error {
+	// A file system without times for links may set that of the target, which can be any file of the user.
+	if e.IsSymlink() && tr.limits.Has(store.NoSymlinkMtimes) {
+		return nil
+	}
+
 	if e.Mtime != mtime {
 		if err := tr.setMtime(e.Path, mtime); err != nil {
 			return err

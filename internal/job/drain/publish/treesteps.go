@@ -120,14 +120,11 @@ func (tr *tree) finishDir(ctx context.Context, _ *txn, d *dirStep, name string) 
 		return err
 	}
 
-	mode, mtime := e.Mode, e.Mtime
+	mode := e.Mode
 	if d.SetMode {
 		mode = d.New.Mode
 	} else if d.Existed && mode == d.Old.Mode|0o700 {
 		mode = d.Old.Mode
-	}
-	if d.SetMtime {
-		mtime = d.New.Mtime
 	}
 
 	// It is opened while its mode still allows that. Another user's directory may be writable but not readable.
@@ -140,7 +137,13 @@ func (tr *tree) finishDir(ctx context.Context, _ *txn, d *dirStep, name string) 
 	}
 	defer f.Close()
 
-	if err := tr.setAttrs(e, mode, mtime); err != nil {
+	// The time is set even if it looks right. For a second, MooseFS may show the one from before our own changes.
+	if d.SetMtime {
+		if err := tr.setMtime(name, d.New.Mtime); err != nil {
+			return err
+		}
+	}
+	if err := tr.setAttrs(e, mode, e.Mtime); err != nil {
 		return err
 	}
 	return tr.syncOpenDir(f)

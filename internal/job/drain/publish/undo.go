@@ -53,6 +53,11 @@ func (d *Dest) undo(ctx context.Context, items []item, id string) (Undone, error
 		return Undone{}, d.wrap(err)
 	}
 
+	// Only the limits matter here. A job has accepted this storage, and the commit reports any failure.
+	if tr, ok := d.backend.(*tree); ok {
+		tr.limits, _ = tr.store.Check(ctx, store.WorkDir)
+	}
+
 	// The sets are read again, since the eviction may have completed a transaction of one.
 	s, err := d.loadSince(ctx, chosen)
 	if err != nil {

@@ -47,6 +47,9 @@ func (e *Engine) planDrain(p *part) (err error) {
 		p.files = append(p.files, f)
 	}
 
+	if names := p.change.Unstorable; len(names) > 0 {
+		e.warnOnce("unstorable", "file types that the storage lacks are not drained, as for "+p.quotePath(names[0]))
+	}
 	if devices := p.change.Devices; len(devices) > 0 {
 		e.warnOnce("device", "device files are not drained, such as "+p.quotePath(devices[0]))
 	}

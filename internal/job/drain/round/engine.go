@@ -8,6 +8,7 @@ import (
 	"path"
 	"slices"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/cespare/xxhash/v2"
@@ -91,6 +92,8 @@ type output struct {
 	location store.Location
 	dest     *publish.Dest
 	exporter *transfer.Exporter
+
+	unstorable []posix.Mode // see checkStorage
 
 	planner *plan.Planner   // of a drain
 	key     uint64          // of a drain: see manifest.Origin.Job
@@ -203,9 +206,41 @@ func (e *Engine) openDestination(ctx context.Context, o *output, successor bool)
 	}
 
 	if o.exporter == nil {
+		if err := e.checkStorage(ctx, o); err != nil {
+			return err
+		}
 		o.exporter, err = transfer.NewExporter(e.fsys, o.location, transfer.ExporterOptions{
 			Dir: o.dest.StagingDir(), Workers: e.options.Workers, Limiter: e.limiter,
 		})
+	}
+	return err
+}
+
+// checkStorage refuses a directory that cannot keep the contract, and says what it cannot keep otherwise.
+func (e *Engine) checkStorage(ctx context.Context, o *output) error {
+	limits, err := o.dest.CheckStorage(ctx)
+
+	// Such a file would make each round fail, and so keep all other results from the destination.
+	o.unstorable = nil
+	if limits.Has(store.NoFIFOs) {
+		o.unstorable = append(o.unstorable, syscall.S_IFIFO, syscall.S_IFSOCK)
+	}
+	if limits.Has(store.NoSymlinks) {
+		o.unstorable = append(o.unstorable, syscall.S_IFLNK)
+	}
+	if o.spec.Drain {
+		o.planner.Unstorable = o.unstorable
+	}
+
+	// Only a job that runs can make room, by dropping old versions or removing its files.
+	if store.IsFull(err) {
+		e.options.Warn(o.quotePath(".") + " is full, so BenchFS could not check all that it needs of this storage")
+		return nil
+	}
+
+	// A job has reported the limits of its stage-outs at its start.
+	if err == nil && limits != 0 && (o.spec.Drain || e.options.Job == "") {
+		e.options.Warn(o.quotePath(".") + ": " + limits.String())
 	}
 	return err
 }

@@ -92,7 +92,7 @@ func (l *lastRound) newStageOutPlanner(p *part, external string, claimed claims)
 	seed := p.stageOut.seed
 	planner := &plan.StageOut{
 		Top: s.top, Only: s.only, Links: map[string]*plan.Node{}, Seeded: map[string]plan.Copy{},
-		IsLate: l.Salvaged, StagedLinks: map[string]bool{}, WasStaged: seed.HasState,
+		IsLate: l.Salvaged, StagedLinks: map[string]bool{}, WasStaged: seed.HasState, Unstorable: p.unstorable,
 	}
 
 	// If a symlink on the way to the destination has been redirected since the stage-in, only the spelled path shows

@@ -1,0 +1,41 @@
+package store
+
+import "strings"
+
+// Limits is the set of things that a destination cannot keep, although it can keep files and directories.
+type Limits uint
+
+// The limits.
+const (
+	NoModes Limits = 1 << iota
+	NoMtimes
+	NoExactMtimes // it rounds them
+	NoEarlyMtimes // it has none below zero, and may take zero for the present
+	NoSymlinkMtimes
+	NoHardLinks // or it does not show which names belong to one file
+	NoSymlinks
+	NoFIFOs // or sockets
+)
+
+var limitNames = []string{
+	"all permission bits", "modification times", "nanoseconds in times", "times up to the start of 1970",
+	"the times of symbolic links", "hard links", "symbolic links", "FIFOs and sockets",
+}
+
+// Has reports whether l includes any of the others.
+func (l Limits) Has(others Limits) bool { return l&others != 0 }
+
+// String returns a sentence for the user, or "" if there are no limits.
+func (l Limits) String() string {
+	if l == 0 {
+		return ""
+	}
+
+	var names []string
+	for i, name := range limitNames {
+		if l.Has(1 << i) {
+			names = append(names, name)
+		}
+	}
+	return "this storage does not keep: " + strings.Join(names, ", ")
+}

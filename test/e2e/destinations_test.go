@@ -1,0 +1,94 @@
+package e2e
+
+import (
+	"context"
+	"io"
+	"log"
+	"net/http"
+	"net/http/httputil"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/benchfs/benchfs/test/support/hosts"
+	"github.com/benchfs/benchfs/test/support/s3server"
+	"github.com/benchfs/benchfs/test/support/storage"
+	"github.com/benchfs/benchfs/test/support/tier"
+)
+
+// TestDestinations runs jobs of an ordinary user on each kind of storage. Each job is launched from another host than
+// the last, and makes the same changes to a local directory, which the next one compares with what it has restored.
+func TestDestinations(t *testing.T) {
+	tier.Require(t, tier.Long)
+	hosts.Require(t)
+	for _, kind := range storage.Select(t) {
+		t.Run(kind.Name, func(t *testing.T) { testDestination(t, kind.Start(t)) })
+	}
+}
+
+func testDestination(t *testing.T, server *storage.Server) {
+	site := hosts.New(t, Build(t))
+	env := connectStorage(t, site, server)
+	run := func(host int, flags, script string) (string, error) {
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
+		defer cancel()
+		return site.Hosts[host].Run(ctx, env+"\nbenchfs run --hosts h1,h2,h3 --scratch $SCRATCH --mount $TMPDIR/fs "+
+			flags+" -- sh -ec 'echo command started; cd $BENCHFS_MOUNT; "+script+"'")
+	}
+
+	const drain = "--drain $DST/run:/out"
+	if server.Refusal != "" {
+		out, err := run(0, drain, "true")
+		if err == nil || !strings.Contains(out, server.Refusal) || strings.Contains(out, "command started") {
+			t.Errorf("the job was not refused at its start: %v\n%s", err, out)
+		}
+		t.Log(out)
+		return
+	}
+
+	const compare = "diff -r --no-dereference -x fifo ~/model "
+	change := func(script string) string {
+		return "mkdir -p ~/model; " + compare + "out; for d in ~/model out; do (cd $d; " + script + "); done"
+	}
+	for i, job := range []struct{ flags, script string }{
+		{drain, change(`mkdir -p empty gone/sub; seq 3000000 >large; echo 1 >log; echo a >gone/sub/a; ln log link
+			echo old >same-size; touch ~/input; ln -s ~/input input; touch -hd 2001-01-01 input; ln -s none dangling
+			mkfifo fifo`)},
+		{drain, change(`seq 9 >>large; echo 2 >>log; mv gone/sub/a a; rm -r gone; echo new >same-size
+			benchfs drain wait; echo 3 >>log`)},
+		{drain + " --stage-out $DST/copy:/copy", compare + "out; cp -a out copy; rm -f copy/input copy/dangling"},
+		{"--stage-in $DST/copy:/copy", compare + "-x input -x dangling copy; test $(date -r ~/input +%Y) != 2001"},
+	} {
+		out, err := run(i%2, job.flags, job.script)
+		mustSucceed(t, err)
+
+		start, _, _ := strings.Cut(out, "command started")
+		want := 0
+		if server.Limits != 0 {
+			want = strings.Count(job.flags, "--drain") + strings.Count(job.flags, "--stage-out")
+		}
+		if strings.Count(start, "does not keep") != want || strings.Contains(out, "conflict") {
+			t.Errorf("job %d should announce limits %d times, and have no conflict:\n%s", i, want, out)
+		}
+	}
+}
+
+// connectStorage returns the shell commands by which the hosts reach the server at $DST.
+func connectStorage(t *testing.T, site *hosts.Site, server *storage.Server) string {
+	if !server.IsS3 {
+		mustSucceed(t, server.Bind(site))
+		return "DST=" + storage.HostDir
+	}
+
+	l, err := site.Hosts[0].Listen()
+	mustSucceed(t, err)
+	proxy := httputil.NewSingleHostReverseProxy(server.S3.EndpointURL())
+	proxy.ErrorLog = log.New(io.Discard, "", 0)
+	relay := &http.Server{Handler: proxy}
+	go func() { _ = relay.Serve(l) }()
+	t.Cleanup(func() { _ = relay.Close() })
+
+	return "export DST=s3://" + s3server.Bucket + " AWS_ENDPOINT_URL=http://" + l.Addr().String() +
+		os.ExpandEnv(" AWS_ACCESS_KEY_ID=$AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY=$AWS_SECRET_ACCESS_KEY")
+}
