@@ -96,6 +96,13 @@ func testUndoAfterFailure(j *endingJob) {
 	j.expectFiles("last=half new=2")
 	j.run(1, "benchfs drain undo "+j.dst+" unknown")
 	j.expect("log", "lists what is kept")
+
+	j.run(1, "benchfs drain kept --remove "+j.dst+" unknown")
+	j.run(0, "benchfs drain kept --remove "+j.dst)
+	j.expect("log", "previous.undo-")
+	j.run(0, "benchfs drain kept "+j.dst)
+	j.expect("log", "has no old versions")
+	j.expectFiles("last=half new=2")
 }
 
 // The command exits with 0, and a round before the last one publishes what it has left.

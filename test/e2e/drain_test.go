@@ -142,7 +142,7 @@ func TestDrainWaitWithOpenFiles(t *testing.T) {
 		exec 3>>old/busy 4>idle; printf '\0' >&3; mv old new; printf '\0' >&4
 		(set +x; for i in $(seq 600); do printf '\0' >&3; sleep 0.1; done) &
 		size=$(stat -c %s new/busy); benchfs drain wait --json | grep seconds
-		cmp idle $H/out/idle; await "cat $H/out/new/busy >$H/seen"; cmp -n $size new/busy $H/seen
+		cmp idle $H/out/idle; cmp -n $size new/busy $H/out/new/busy
 		[ ! -e $H/out/old ]; kill $!
 		await 'benchfs query benchfs_job_drain_rounds_total | grep -q "[1-9][0-9]*$"'`)
 }
@@ -197,8 +197,35 @@ func TestDrainUndoAfterEdits(t *testing.T) {
 
 	j.start("benchfs drain undo out")
 	j.wait(0)
-	j.expect("log", "it is left as it is")
-	sh(t, j.dir, `cd out; [ "$(echo * $(cat f both; tail -c 7 db))" = "both db f old theirs theirs" ]`)
+	j.expect("log", "db.benchfs-conflict-")
+	sh(t, j.dir, `cd out; head -c 17M /dev/zero | cmp - db
+		[ "$(echo $(cat f both*; tail -c 7 db.*))" = "old theirs theirs" ]`)
+}
+
+// The logs are restored ones of both sizes. The last lines arrive with the last round of a job that fails.
+func TestDrainServesOpenFiles(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	sh(t, j.dir, "mkdir out; cd out; echo 1 | tee small renamed; truncate -s 5M large; echo 1 >>large")
+	files := map[string]*os.File{}
+	for _, name := range []string{"small", "large", "renamed"} {
+		f, err := os.Open(j.dir + "/out/" + name)
+		mustSucceed(t, err)
+		defer f.Close()
+		files[name] = f
+	}
+
+	j.runScript(1, "--drain out:/out", `cd out; seq 2 >new; mv new renamed; head -c 6M /dev/zero >>large
+		echo 2 | tee -a small large; benchfs drain wait; echo 3 | tee -a small large; exit 1`)
+	for name, want := range map[string]string{"small": "1\n2\n3\n", "large": "1\n2\n3\n", "renamed": "1\n"} {
+		data, err := io.ReadAll(files[name])
+		if got := strings.ReplaceAll(string(data), "\x00", ""); err != nil || got != want {
+			t.Errorf("the reader of %s has got %q, %v; want %q", name, got, err, want)
+		}
+	}
+
+	j.run(0, "benchfs drain kept --json out")
+	j.expect("log", `"bytes": 0`)
 }
 
 // A drained directory that is gone must not empty its destination.

@@ -104,11 +104,9 @@ func (w writers) measurePauses() {
 		}
 		return len(states) >= minStates
 	})
-
-	// A file is absent while a round replaces it, so one look is not enough.
-	j.await("all writers' files at the destination", func() bool {
-		return len(must(filepath.Glob(j.destination()+"/*/step"))) == w.mounts
-	})
+	if len(must(filepath.Glob(j.destination()+"/*/step"))) != w.mounts {
+		j.fail("some writers are missing at the destination")
+	}
 
 	// The sum includes the snapshots before and after the writers' run, so the share is an upper bound.
 	j.awaitMetrics()

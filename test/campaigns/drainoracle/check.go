@@ -101,12 +101,11 @@ type comparison struct {
 	sample
 	job *evidence
 
-	floor       int64            // a state that was out of date by then is too old
-	edited      map[string]int64 // the paths that hold an edit, with its time
-	foreign     map[string]bool  // those paths and the directories above them
-	overwritten map[string]int64 // the paths at which edits were made, with their times
-	dirMtimes   []int64          // those that the edits have caused
-	lostEdits   [][]string
+	floor     int64            // a state that was out of date by then is too old
+	edited    map[string]int64 // the paths that hold an edit, with its time
+	foreign   map[string]bool  // those paths and the directories above them
+	dirMtimes []int64          // those that the edits have caused
+	lostEdits [][]string
 }
 
 // findFloor returns the time up to which the destination had to include all calls at some moment.
@@ -121,7 +120,6 @@ func (e *evidence) findFloor(at int64) (floor int64) {
 
 func (e *evidence) prepare(s sample) *comparison {
 	c := &comparison{sample: s, job: e, edited: map[string]int64{}, foreign: map[string]bool{}}
-	c.overwritten = map[string]int64{}
 	c.floor = e.findFloor(s.begin)
 
 	for _, ed := range e.edits {
@@ -129,9 +127,6 @@ func (e *evidence) prepare(s sample) *comparison {
 			continue
 		}
 		c.dirMtimes = append(c.dirMtimes, ed.dirMtime)
-		for _, name := range ed.names {
-			c.overwritten[name] = ed.at
-		}
 
 		isKept := false
 		for name, got := range s.tree {
@@ -166,9 +161,6 @@ func (c *comparison) diffContents(s state, names map[string]ino, limit int) (dif
 		switch {
 		case len(diffs) >= limit:
 			return diffs
-		case !found && isRegular(want.mode) && c.overwritten[name] > want.written:
-			// The owner has destroyed this version. If a round moves the edit to a conflict name and is then undone,
-			// the destination has nothing to put back.
 		case !found:
 			diffs = append(diffs, describe(name, i, "is missing"))
 		case got.Mode&unix.S_IFMT != want.mode&unix.S_IFMT:

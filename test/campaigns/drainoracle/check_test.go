@@ -148,7 +148,7 @@ func TestCheckEdits(t *testing.T) {
 	expect(t, "moved away", "", edited(6), second, put("c.benchfs-conflict-1", "mine"))
 	expect(t, "keeps the job's version out", wrongContents, edited(6), first, put("c", "mine"), third)
 	displaced := put("c.benchfs-conflict-1", "mine")
-	expect(t, "moved away and undone", "", edited(6), lose("c"), displaced)
+	expect(t, "moved away and not put back", wrongContents, edited(6), lose("c"), displaced)
 	expect(t, "moved away for nothing", wrongContents, edited(6), first, lose("c"), displaced, third)
 	expect(t, "excuses no other file", wrongContents, edited(6), put("c", "mine"), lose("d/a"))
 }

@@ -96,7 +96,7 @@ func (t *txn) start(ctx context.Context) error {
 	}
 
 	for _, level := range t.splitLevels() {
-		err := forEach(ctx, len(level), func(i int) error { return t.tree.unlockDir(ctx, t, level[i].Path) })
+		err := forEach(ctx, len(level), func(i int) error { return t.tree.unlockDir(ctx, level[i].Path) })
 		if err != nil {
 			return err
 		}
@@ -145,10 +145,16 @@ func (t *txn) runStep(i int, f func() error) error {
 
 // installNames installs the files, oldest first, and creates the directories.
 func (t *txn) installNames(ctx context.Context) error {
+	// This many names take about a second if they are installed one at a time, in S3 or on a network file system.
+	ordered := 10
+	if t.tree != nil {
+		ordered = 1000
+	}
+
 	// Each wave takes the older half of what is left. So there are few waves, and yet the newest names, which may
 	// declare a checkpoint complete, follow all others.
 	for rest := t.orderInstalls(); len(rest) > 0; {
-		wave := rest[:max(1, (len(rest)-t.countOrdered())/2)]
+		wave := rest[:max(1, (len(rest)-ordered)/2)]
 		rest = rest[len(wave):]
 
 		if err := forEach(ctx, len(wave), func(i int) error { return t.installFile(ctx, wave[i]) }); err != nil {
@@ -210,8 +216,10 @@ func (t *txn) ensureDir(ctx context.Context, d *dirState) error {
 		switch {
 		case err != nil || found.isDir():
 			return err
+		case found == nil && t.tree == nil:
+			return nil // a prefix exists through its objects
 		case found == nil:
-			d.whole, err = t.makeDir(ctx, t, d.dirStep, d.Path)
+			d.whole, err = t.tree.makeDir(ctx, t, d.dirStep, d.Path)
 			return err
 		}
 		return cmp.Or(t.moveToConflict(ctx, found, d.Path), errRaced)
@@ -234,7 +242,13 @@ func (t *txn) installFile(ctx context.Context, i int) error {
 			return nil
 		}
 
-		err := t.attemptInstall(ctx, i)
+		found, err := t.stat(ctx, s.Path)
+		if err != nil {
+			return err
+		}
+
+		err = t.install(ctx, t, i, found)
+		s.Installed = err == nil
 		switch {
 		case t.Survivors != "" && s.Object != nil && store.IsMissing(err):
 			// In S3 no link holds a staged file. Its job was alive after all, and has published or discarded it. An
@@ -248,48 +262,29 @@ func (t *txn) installFile(ctx context.Context, i int) error {
 	})
 }
 
-// attemptInstall makes one attempt to install the file of a step.
-func (t *txn) attemptInstall(ctx context.Context, i int) error {
+// makeWay decides about what step i has found at its path, and reports whether the new file is to replace that.
+// hasContents tells whether it already has the new contents.
+func (t *txn) makeWay(ctx context.Context, i int, found *entry, hasContents func() bool) (bool, error) {
 	s := &t.Steps[i]
-	name := s.Path
-	found, err := t.stat(ctx, name)
-	if err != nil {
-		return err
-	}
-
-	installed, err := t.isInstalled(ctx, t, i, found)
-	if err == nil && !installed && t.tree != nil {
-		installed, err = t.tree.patchNamed(ctx, t, s, found)
-	}
-	if err != nil {
-		return err
-	}
-	if installed {
-		s.Installed = t.Exact || found.hasVersion(s.New)
-		return nil
-	}
-
-	// The install destroys what has the name. That is right for the expected version, and for the very contents that
-	// take its place. Any other file first gets a second name, and keeps its own so that no reader misses it.
 	switch {
 	case found == nil, t.mayDestroy(s, found):
-	case found.isFile() && t.hasContents(ctx, t, i, found):
-		if !t.Exact {
-			s.Installed = true
-			s.New = found.version
-			return nil
-		}
-	case found.isDir():
-		return cmp.Or(t.moveToConflict(ctx, found, name), errRaced)
-	default:
-		if err := t.linkToConflict(ctx, found); err != nil {
-			return err
-		}
-	}
+		return true, nil
 
-	err = t.install(ctx, t, i, name, found)
-	s.Installed = err == nil
-	return err
+	case found.isDir():
+		// The job's own directory has been removed by now, so this one holds only files of others.
+		return false, cmp.Or(t.moveToConflict(ctx, found, s.Path), errRaced)
+
+	case !hasContents():
+		// An edited file gets a second name first. It keeps its own until it is replaced, so no reader misses it.
+		err := t.linkToConflict(ctx, found)
+		return err == nil, err
+
+	case !t.Exact:
+		// Another task of a job array has been first. Only a drain insists on its own attributes.
+		s.New = found.version
+		return false, nil
+	}
+	return true, nil
 }
 
 // linkToConflict gives an edited file a conflict name beside its own, or a copy where there are no hard links.
@@ -369,6 +364,10 @@ func (t *txn) removeNames(ctx context.Context, obstacles bool) error {
 	})
 }
 
+func (t *txn) removeDir(ctx context.Context, name string) error {
+	return t.remove(ctx, t, &entry{Entry: store.NewImpliedDir(name)})
+}
+
 // isObstacle reports whether a path to be removed is that of a new directory, or at or below that of a new file.
 func (t *txn) isObstacle(name string) bool {
 	if d := t.dirs[name]; d != nil && d.Create {
@@ -391,7 +390,9 @@ func (t *txn) removeFile(ctx context.Context, i int) error {
 		// A directory is the owner's, or has been installed before an interruption.
 		return err
 	case t.mayDestroy(s, found):
-		return t.remove(ctx, t, i, found)
+		// The job has restored or written this very version, and has removed it since. A recovery that comes days
+		// later relies on the same check, so a newer file of the user is never deleted.
+		return t.remove(ctx, t, found)
 	case t.Exact:
 		return t.moveToConflict(ctx, found, s.Path)
 	}
@@ -434,7 +435,7 @@ func (d *Dest) nameConflict(name, seed string) string {
 	base := fmt.Sprintf("%s.benchfs-conflict-%08x", stem, crc32.Checksum([]byte(name+seed), castagnoli))
 
 	dir := path.Dir(name)
-	for dir != "." && d.backend.checkName(path.Join(dir, base)) != nil {
+	for dir != "." && d.checkLength(path.Join(dir, base)) != nil {
 		dir = path.Dir(dir)
 	}
 	return path.Join(dir, base)

@@ -4,30 +4,48 @@ import (
 	"context"
 	"errors"
 	"io"
+	"math"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/job/store"
 )
 
-// backend is a [tree] or a [bucket]. Paths are relative to the top.
+// backend is a [tree] or a [bucket]. Paths are relative to the top. What only a file system has, such as permissions
+// and patches in place, is not part of it; see txn.tree.
 type backend interface {
+	storage
 	workArea
 	stepper
+}
 
+// storage reads and writes files, and knows nothing of the protocol.
+type storage interface {
 	// stat returns nil if there is no such entry. In S3 it finds no directories.
 	stat(ctx context.Context, name string) (*entry, error)
 	// statDir returns a directory, or else the file that is in its way, or nil.
 	statDir(ctx context.Context, name string) (*entry, error)
 	// list returns nothing if the directory is missing.
 	list(ctx context.Context, dir string) ([]store.Entry, error)
-	// openRange reads length bytes of a regular file, from off on.
+	// openRange reads length bytes of a regular file from off on, or all of it if length is wholeFile.
 	openRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error)
-	// duplicate gives files second names or copies, durably. t is nil if those are in the staging directory.
-	duplicate(ctx context.Context, t *txn, files []*duplication) error
-	checkName(name string) error
-	patchAlignment(size int64) int64
+	// write is atomic and durable. So is discard, for each of the names, which are in one directory and may be missing.
+	write(ctx context.Context, name string, data []byte) error
+	discard(ctx context.Context, names ...string) error
 	close()
+}
+
+const wholeFile = math.MaxInt64
+
+// readFile returns nothing if the file is missing.
+func readFile(ctx context.Context, s storage, name string) ([]byte, error) {
+	r, err := s.openRange(ctx, name, 0, wholeFile)
+	if err != nil {
+		return nil, ignoreMissing(err)
+	}
+	defer r.Close()
+
+	return io.ReadAll(r)
 }
 
 // duplication is a file to be linked or copied.
@@ -38,7 +56,7 @@ type duplication struct {
 	version  string // of the result; it stays None if the original has changed or cannot be read
 }
 
-// workArea stores the state of the protocol. It is not an error to read or remove what is missing.
+// workArea stores the state of the protocol.
 type workArea interface {
 	// enter creates a lock file, and the work area if necessary. leave removes the work area if it is unused.
 	enter(ctx context.Context, lockFile item) error
@@ -46,48 +64,31 @@ type workArea interface {
 	listItems(ctx context.Context) ([]item, error)
 	// has reports whether a lock file or transaction exists, bypassing caches.
 	has(ctx context.Context, it item) (bool, error)
-	// create makes a staging directory, which may exist, or a transaction.
+	// create makes a transaction, or the directory of another item, which may exist.
 	create(ctx context.Context, it item) error
 	// handOver durably changes the holder of a transaction. It returns ErrSuperseded if another process was first.
 	handOver(ctx context.Context, from item, holder string) error
-	// locate returns the directory of a transaction.
-	locate(it item) string
-	// destroy removes a staging directory, or a transaction without a holder.
+	// destroy removes a transaction without a holder, or the directory of another item.
 	destroy(ctx context.Context, it item) error
-
-	read(ctx context.Context, name string) ([]byte, error)
-	// write is atomic and durable. So is discard, for each of the names, which are in one directory.
-	write(ctx context.Context, name string, data []byte) error
-	discard(ctx context.Context, names ...string) error
 }
 
 // stepper has the parts of a transaction that differ between back ends. All that follow prepare can be repeated.
 // Those that take what was found at a path return errRaced if they notice that it has changed since.
 type stepper interface {
-	// enterDirs makes directories searchable for prepare. leaveDirs reverses that, and rollBack all that prepare has
-	// done outside the transaction's directory.
-	enterDirs(ctx context.Context, t *txn, dirs []dirStep) error
-	leaveDirs(ctx context.Context, t *txn) error
-	rollBack(ctx context.Context, t *txn) error
 	// prepare fills the slots durably, and completes the record.
 	prepare(ctx context.Context, t *txn, p *plan) error
-
-	// makeDir reports whether the new directory has come with all its contents.
-	makeDir(ctx context.Context, t *txn, d *dirStep, name string) (whole bool, err error)
-	// isInstalled reports whether step i has already installed its file.
-	isInstalled(ctx context.Context, t *txn, i int, found *entry) (bool, error)
-	// hasContents reports whether found is known to have the bytes that step i installs.
-	hasContents(ctx context.Context, t *txn, i int, found *entry) bool
-	install(ctx context.Context, t *txn, i int, name string, found *entry) error
-	remove(ctx context.Context, t *txn, i int, found *entry) error
-	// removeDir returns errNotEmpty unless the directory is empty or missing.
-	removeDir(ctx context.Context, t *txn, name string) error
+	// rollBack reverses what prepare has done outside the transaction's directory.
+	rollBack(ctx context.Context, t *txn) error
+	// duplicate gives files second names or copies, durably. t is nil if those are in the staging directory.
+	duplicate(ctx context.Context, t *txn, files []*duplication) error
+	// install does step i, unless that has been done. It calls txn.makeWay before it replaces what it has found.
+	install(ctx context.Context, t *txn, i int, found *entry) error
+	// remove takes a file or a directory. It returns errNotEmpty unless the latter is empty or missing.
+	remove(ctx context.Context, t *txn, found *entry) error
 	// move gives a file or directory of the owner a name that must be unused.
 	move(ctx context.Context, t *txn, found *entry, to string) error
 	// finishDir sets the attributes of a directory, and makes its entries durable.
 	finishDir(ctx context.Context, t *txn, d *dirStep, name string) error
-	// countOrdered returns how many names are worth installing one at a time, for the sake of their order.
-	countOrdered() int
 }
 
 var (

@@ -323,29 +323,16 @@ func (b *bucket) destroy(ctx context.Context, it item) error {
 	return b.discard(ctx, names...)
 }
 
-func (b *bucket) get(ctx context.Context, name string) (io.ReadCloser, error) {
-	body, _, _, err := b.store.Client().GetObject(ctx, b.store.Name(), b.store.Key(name), minio.GetObjectOptions{})
-	return body, err
-}
-
 func (b *bucket) openRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
 	var options minio.GetObjectOptions
-	if err := options.SetRange(off, off+length-1); err != nil {
-		return nil, err
+	if length != wholeFile {
+		if err := options.SetRange(off, off+length-1); err != nil {
+			return nil, err
+		}
 	}
 
 	body, _, _, err := b.store.Client().GetObject(ctx, b.store.Name(), b.store.Key(name), options)
 	return body, err
-}
-
-func (b *bucket) read(ctx context.Context, name string) ([]byte, error) {
-	body, err := b.get(ctx, name)
-	if err != nil {
-		return nil, ignoreMissing(err)
-	}
-	defer body.Close()
-
-	return io.ReadAll(body)
 }
 
 func (b *bucket) write(ctx context.Context, name string, data []byte) error {

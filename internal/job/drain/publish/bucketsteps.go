@@ -2,10 +2,8 @@ package publish
 
 import (
 	"context"
-	"crypto/sha256"
 	"errors"
 	"fmt"
-	"io"
 	"maps"
 	"slices"
 	"strings"
@@ -18,17 +16,6 @@ import (
 const stampHeader = metadataPrefix + "Benchfs-Step"
 
 func (t *txn) stamp(i int) string { return formatIndexed(t.item.id, i) }
-
-// countOrdered returns a number of names that take about a second in S3.
-func (b *bucket) countOrdered() int { return 10 }
-
-// Prefixes have no permissions, are not patched, and exist through their objects.
-
-func (b *bucket) enterDirs(context.Context, *txn, []dirStep) error { return nil }
-
-func (b *bucket) leaveDirs(context.Context, *txn) error { return nil }
-
-func (b *bucket) makeDir(context.Context, *txn, *dirStep, string) (bool, error) { return false, nil }
 
 func (b *bucket) rollBack(ctx context.Context, t *txn) error { return b.abortUploads(ctx, t) }
 
@@ -133,19 +120,6 @@ func (b *bucket) secureContents(ctx context.Context, t *txn, s *source) (*object
 	return b.planObject(slot, nil, s.Size), b.copy(ctx, t, o, slot.Path)
 }
 
-func (b *bucket) isInstalled(_ context.Context, t *txn, i int, found *entry) (bool, error) {
-	s := &t.Steps[i]
-	if s.Object == nil || len(s.Object.Parts) == 0 {
-		return false, errCorrupt
-	}
-	if found == nil || found.header[stampHeader] != t.stamp(i) {
-		return false, nil
-	}
-
-	s.New = found.version
-	return true, nil
-}
-
 func (b *bucket) hasContents(ctx context.Context, t *txn, i int, found *entry) bool {
 	parts := t.Steps[i].Object.Parts
 	from := parts[0].Source
@@ -166,25 +140,25 @@ func (b *bucket) areEqual(ctx context.Context, x, y *entry) bool {
 		return true
 	}
 
-	first, firstErr := b.hash(ctx, x.Path)
-	second, secondErr := b.hash(ctx, y.Path)
-	return firstErr == nil && secondErr == nil && first == second
+	differs := func(extent, []byte, []byte) error { return errDiffers }
+	return comparePages(ctx, b, y.Path, extent{Len: x.Size, Source: x.Path}, differs) == nil
 }
 
-func (b *bucket) hash(ctx context.Context, name string) (string, error) {
-	body, err := b.get(ctx, name)
-	if err != nil {
-		return "", err
-	}
-	defer body.Close()
-
-	h := sha256.New()
-	_, err = io.Copy(h, body)
-	return string(h.Sum(nil)), err
-}
-
-func (b *bucket) install(ctx context.Context, t *txn, i int, name string, found *entry) error {
+func (b *bucket) install(ctx context.Context, t *txn, i int, found *entry) error {
 	s := &t.Steps[i]
+	name := s.Path
+	if s.Object == nil || len(s.Object.Parts) == 0 {
+		return errCorrupt
+	}
+
+	if found != nil && found.header[stampHeader] == t.stamp(i) {
+		s.New = found.version
+		return nil
+	}
+	if proceed, err := t.makeWay(ctx, i, found, func() bool { return b.hasContents(ctx, t, i, found) }); !proceed {
+		return err
+	}
+
 	if found == nil && t.Exact && t.findParent(s.Path).Existed {
 		if err := b.clearPrefix(ctx, t, name); err != nil {
 			return err
@@ -197,14 +171,11 @@ func (b *bucket) install(ctx context.Context, t *txn, i int, name string, found 
 		return err
 	}
 
-	if o.Whole || name == s.Path {
-		err := b.changeIfUnchanged(ctx, t, name, found, complete)
-		if o.Whole || !store.IsMissing(err) {
-			return err
-		}
+	if err := b.changeIfUnchanged(ctx, t, name, found, complete); o.Whole || !store.IsMissing(err) {
+		return err
 	}
 
-	// The upload has been aborted, or completed and then replaced by the owner, or is for another key.
+	// The upload has been aborted, or completed and then replaced by the owner.
 	err := b.startUpload(ctx, t, &o, name)
 	if hasSourceChanged(err) && slices.ContainsFunc(o.Parts, func(x extent) bool { return x.Source == s.Path }) {
 		base, statErr := b.stat(ctx, s.Path)
@@ -237,7 +208,10 @@ func (b *bucket) clearPrefix(ctx context.Context, t *txn, name string) error {
 	return t.moveToConflict(ctx, &entry{Entry: store.NewImpliedDir(name)}, name)
 }
 
-func (b *bucket) remove(ctx context.Context, t *txn, _ int, found *entry) error {
+func (b *bucket) remove(ctx context.Context, t *txn, found *entry) error {
+	if found.isDir() {
+		return b.removeDir(ctx, t, found.Path)
+	}
 	return b.changeIfUnchanged(ctx, t, found.Path, found, func(ctx context.Context) error {
 		return b.delete(ctx, found.Path)
 	})
@@ -313,7 +287,7 @@ func (b *bucket) moveObject(ctx context.Context, t *txn, from, to string) error 
 	if err := checkUnchanged(ctx, t, from, found); err != nil {
 		return err
 	}
-	return b.remove(ctx, t, 0, found)
+	return b.remove(ctx, t, found)
 }
 
 // finishDir writes a marker, which has the attributes of a directory and tells listings that its entries have some too.

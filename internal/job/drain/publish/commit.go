@@ -69,7 +69,7 @@ func (t *txn) index() {
 func (t *txn) findParent(name string) *dirState { return t.dirs[path.Dir(name)] }
 
 // join returns the path of a file in the transaction's directory.
-func (t *txn) join(name string) string { return t.locate(t.item) + "/" + name }
+func (t *txn) join(name string) string { return t.dest.locate(t.item) + "/" + name }
 
 // joinIndexed is join for a file that belongs to a step or patch.
 func (t *txn) joinIndexed(kind string, i int) string { return t.join(formatIndexed(kind, i)) }

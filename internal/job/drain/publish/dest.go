@@ -6,7 +6,9 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"strings"
 	"sync"
+	"syscall"
 
 	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
@@ -266,13 +268,40 @@ func (d *Dest) CheckName(name string) error {
 	if name != "." && !isPublic(name) {
 		return errors.New("the path is not within the destination")
 	}
-	return d.backend.checkName(name)
+	return d.checkLength(name)
 }
 
 // PatchAlignment returns the number of bytes of which the bounds of a patch must be multiples, in a file that will have
 // the given size. A patch may also end with the file. In a directory, growth that no patch covers is a hole; in S3 it
 // makes the base stale.
-func (d *Dest) PatchAlignment(size int64) int64 { return d.backend.patchAlignment(size) }
+func (d *Dest) PatchAlignment(size int64) int64 {
+	if b, ok := d.backend.(*bucket); ok {
+		return b.patchAlignment(size)
+	}
+	return 1
+}
+
+// checkLength is CheckName for a path that may also be in the work area.
+func (d *Dest) checkLength(name string) error {
+	if b, ok := d.backend.(*bucket); ok {
+		return b.checkName(name)
+	}
+
+	for part := range strings.SplitSeq(name, "/") {
+		if len(part) > syscall.NAME_MAX {
+			return syscall.ENAMETOOLONG
+		}
+	}
+	return nil
+}
+
+// locate returns the directory of a transaction.
+func (d *Dest) locate(it item) string {
+	if b, ok := d.backend.(*bucket); ok {
+		return b.locate(it)
+	}
+	return it.path()
+}
 
 // StagingDir returns the directory, relative to the top, in which the caller stores the data of its transactions. A
 // file must be complete and durable when it gets its name there.

@@ -7,8 +7,9 @@
 //  1. Prepare puts each new file into a slot in the transaction's own directory. Nothing visible changes, and what can
 //     be foreseen to fail does so here.
 //  2. Writing the record commits. It lists each path with the version that is expected there.
-//  3. Apply patches large files, installs names, removes others, and sets the attributes of directories.
-//  4. Finish deletes the transaction's directory, or keeps it with what was replaced.
+//  3. Apply keeps the old versions if the job has failed, installs or patches files, removes others, and sets the
+//     attributes of directories.
+//  4. Finish deletes the transaction's directory.
 //
 // Recovery repeats 3 and 4 for a transaction that has a record, and deletes one that has none. These invariants make
 // that safe:
@@ -17,16 +18,19 @@
 //     source of another, and cycles of renames need no care.
 //   - A step looks at the destination before it acts, and can tell that it is done: its slot is empty, or the object
 //     bears its stamp. So it can be repeated.
-//   - Only the expected version of a file is destroyed. Any other is the owner's, and is a [Conflict]. In a directory,
-//     a file loses its name before it is replaced or patched, and is examined after that.
+//   - A step destroys only the version that it expects. Any other is a [Conflict], and gets another name first. The job
+//     owns its files, so an edit between the look and the change is not guarded against.
+//   - One rename or request replaces a file, so a name that both states have is never absent.
 //   - A transaction has one holder, which is part of its name. A process takes it over by renaming it, without waiting.
-//     In a directory, each replacement and removal has that name in one of its paths, and so fails from then on. In
+//     In a directory, each change but a write has that name in one of its paths, and so fails from then on. In
 //     S3 they are conditional requests that follow a check of the name.
 //   - A writer begins a transaction and then checks its lock file. A newcomer removes lock files and then lists
 //     transactions. So one of them always sees the other.
 //
 // area.go and record.go define what is stored. dest.go and recover.go lock and recover a destination. plan.go,
-// commit.go and apply.go are the protocol, which tree*.go and bucket*.go give its primitives. Undo (history.go,
-// keep.go) and saving survivors (survivors.go) are ordinary transactions. nested.go keeps a drain out of
+// commit.go and apply.go are the protocol, which tree*.go and bucket*.go give its primitives. Old versions are kept by
+// previous.go, and removed by kept.go as retain.go decides.
+//
+// Undo (undo.go) and saving survivors (survivors.go) are ordinary transactions. nested.go keeps a drain out of
 // the destinations of running ones. stash.go keeps files readable while commits change their names.
 package publish

@@ -36,7 +36,7 @@ func (s manifestStorage) List(ctx context.Context) (files []manifest.File, _ err
 
 // Read implements [manifest.Storage].
 func (s manifestStorage) Read(ctx context.Context, name string) ([]byte, error) {
-	return s.backend.read(ctx, path.Join(store.WorkDir, name))
+	return readFile(ctx, s.backend, path.Join(store.WorkDir, name))
 }
 
 // Write implements [manifest.Storage].
@@ -250,9 +250,9 @@ func (t *txn) noteStored(ctx context.Context, e *manifest.Entry) error {
 // removeDirWithArea is removeDir for a directory that may have been the destination of an earlier job. This job has
 // never seen the manifest that was left there, which describes only files that are gone now.
 func (t *txn) removeDirWithArea(ctx context.Context, dir string) error {
-	err := t.removeDir(ctx, t, dir)
+	err := t.removeDir(ctx, dir)
 	area := path.Join(dir, store.WorkDir)
-	if !errors.Is(err, errNotEmpty) || t.checkName(area+"/") != nil {
+	if !errors.Is(err, errNotEmpty) || t.dest.checkLength(area+"/") != nil {
 		return err
 	}
 
@@ -286,10 +286,10 @@ func (t *txn) removeDirWithArea(ctx context.Context, dir string) error {
 	if err := t.discard(ctx, names...); err != nil {
 		return cmp.Or(ignoreDenied(err), errNotEmpty)
 	}
-	if err := t.removeDir(ctx, t, area); err != nil {
+	if err := t.removeDir(ctx, area); err != nil {
 		return err
 	}
-	return t.removeDir(ctx, t, dir)
+	return t.removeDir(ctx, dir)
 }
 
 // isAreaUsed reports whether the work area needs its tag, without which it would pass for a directory of the user.

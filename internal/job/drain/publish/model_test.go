@@ -130,11 +130,7 @@ func (g *generator) newMode(old fs.FileMode) fs.FileMode {
 		return old
 	}
 
-	mode := old.Type() | pick[fs.FileMode](g.Rand, 0o755, 0o700, 0o555, 0o644, 0, fs.ModeSetgid|fs.ModeSticky|0o750)
-	if g.kind == projects && !old.IsDir() {
-		mode |= 0o400 // or it could not be kept
-	}
-	return mode
+	return old.Type() | pick[fs.FileMode](g.Rand, 0o755, 0o700, 0o555, 0o644, 0, fs.ModeSetgid|fs.ModeSticky|0o750)
 }
 
 func (g *generator) newPath(m model) string {

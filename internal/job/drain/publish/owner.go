@@ -31,7 +31,7 @@ func (d *Dest) writeOwner(ctx context.Context, description string) {
 
 // readOwner returns an empty id if the owner is not known.
 func (d *Dest) readOwner(ctx context.Context) (_ jobID, description string) {
-	data, _ := d.backend.read(ctx, ownerFile)
+	data, _ := readFile(ctx, d.backend, ownerFile)
 	line := strings.TrimSpace(string(data[:min(len(data), maxDescription)]))
 	job, description, ok := strings.Cut(line, " ")
 

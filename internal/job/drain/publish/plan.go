@@ -265,7 +265,10 @@ func (t *txn) inspectDirs(ctx context.Context) error {
 			return err
 		}
 
-		if err := t.enterDirs(ctx, t, level); err != nil {
+		if t.tree == nil {
+			continue
+		}
+		if err := t.tree.enterDirs(ctx, t, level); err != nil {
 			return err
 		}
 	}
@@ -312,6 +315,7 @@ func (t *txn) inspectSteps(ctx context.Context, p *plan) error {
 		switch {
 		case isExpected, found.isFile() && s.Any:
 			s.Old = found.version
+			s.OldMode = found.Mode
 		case s.Any:
 			s.Old = None
 		}

@@ -84,9 +84,9 @@ func (s *set) addDir(d dirStep) {
 
 // nameCopy returns where to keep the old version of a path. That is under a hash if the key would be too long, or if
 // the user has turned a file into a directory, or the reverse, since the set began.
-func (s *set) nameCopy(b backend, name string) string {
+func (s *set) nameCopy(d *Dest, name string) string {
 	own := s.item.dir() + "/" + name
-	isUsable := b.checkName(own) == nil && !s.Dirs[name].Existed
+	isUsable := d.checkLength(own) == nil && !s.Dirs[name].Existed
 	for dir := path.Dir(name); dir != "."; dir = path.Dir(dir) {
 		isUsable = isUsable && (s.Files[dir] == nil || s.Files[dir].Copy.Path == "")
 	}
@@ -214,6 +214,9 @@ func (t *txn) planOldVersions(s *set, found []*entry) (files []*oldFile, copies 
 			continue
 		}
 
+		if e.version == step.Old && e.Mode == step.OldMode|0o400 {
+			e.Mode = step.OldMode // see copyUnreadable
+		}
 		f.Entry = manifest.Entry{Path: e.Path, Mode: e.Mode, Mtime: e.Mtime, Size: e.Size, Version: e.version}
 		f.Header = e.header
 		if e.links > 1 {
@@ -226,7 +229,7 @@ func (t *txn) planOldVersions(s *set, found []*entry) (files []*oldFile, copies 
 		files = append(files, f)
 
 		if !f.Appended && (earlier == nil || earlier.Appended) {
-			f.Copy.Path = s.nameCopy(t.backend, e.Path)
+			f.Copy.Path = s.nameCopy(t.dest, e.Path)
 			copies = append(copies, &duplication{from: e, to: f.Copy.Path, mustCopy: e.links != lostNames[e.id()]})
 		}
 	}

@@ -4,10 +4,13 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/model/blocksum"
 )
 
 // A reader has a log open while a job that appends to it is killed before each operation.
@@ -149,4 +152,45 @@ func TestOldVersionsGiveWayAtTheStart(t *testing.T) {
 	if ids, _ := s.listKept(); err != nil || ids != "1" || !strings.Contains(said, "kept as 2") {
 		t.Errorf("Open returned %v, said %q, and left the sets %s", err, said, ids)
 	}
+}
+
+func TestRecoveryNoticesEditBesidePatch(t *testing.T) {
+	for _, c := range []struct {
+		left      string
+		conflicts int
+	}{{filler + "2", 0}, {"O" + filler[1:] + "2", 1}} {
+		s := newSite(t, local)
+		j := s.drain("job")
+		j.publish(parseModel("f="+filler), "")
+
+		tx := j.diff(parseModel("f="+filler+"22"), nil)
+		tx.Files[0].Sums = blocksum.Blocks{0: blocksum.Sum([]byte(filler + "22"))}.Encode(tx.Files[0].Size)
+		crashAfterRecord(j.actor, 1)
+		_, _ = Commit(j.ctx, tx)
+
+		must(t, os.WriteFile(s.join("f"), []byte(c.left), 0))
+		if got := s.recover().Conflicts; len(got) != c.conflicts {
+			t.Errorf("the conflicts are %v, want %d", got, c.conflicts)
+		}
+		s.expectFiles("f=" + c.left + "2")
+	}
+}
+
+func TestSurvivorsAreBoundedAndGiveWayFirst(t *testing.T) { testSurvivorsGiveWay(t, local) }
+
+func testSurvivorsGiveWay(t *testing.T, k kind) {
+	s := newSite(t, k)
+	j := s.fail("c=0", "c=1")
+	for i := range maxSurvivors + 1 {
+		files := j.diff(parseModel("locked/f=1"), nil).Files
+		must(t, j.Announce(j.ctx, files, []Dir{{Path: "locked"}}))
+		j = s.drain(fmt.Sprint("killed", i))
+	}
+	if r := j.Recovery(); len(r.Survivors) != maxSurvivors || !slices.Contains(r.Survivors, r.Saved[0]) {
+		t.Errorf("the survivors are %q, and the newest is %q", r.Survivors, r.Saved)
+	}
+
+	j.MakeRoom(j.ctx, maxSurvivors)
+	s.undo("1")
+	s.expectFiles("c=0")
 }

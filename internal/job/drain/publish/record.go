@@ -64,6 +64,7 @@ type step struct {
 	Reused  bool          // the old inode may live on, under any name
 	Appends bool          // the new file starts with the old contents
 	OldSums manifest.Sums // of the expected file, if it is to be kept
+	OldMode fs.FileMode   // likewise
 
 	New       string // the version of the new file, once it is known
 	Installed bool   // the new file got this path
@@ -97,6 +98,7 @@ type patch struct {
 	OldSize  int64
 	OldPages map[int64]uint32 // the checksums of the pages that it overwrites, by offset
 	New      attrs
+	Sums     manifest.Sums // of the result
 	Extents  []extent
 	Linked   []int // the steps whose slots are links to the file, or nil if it is patched through its name
 	HasCopy  bool  // the slot has all the new contents
@@ -180,7 +182,7 @@ func save(ctx context.Context, b backend, name string, value any) error {
 
 // load reads what save has written, and reports whether the file exists.
 func load(ctx context.Context, b backend, name string, value any) (bool, error) {
-	data, err := b.read(ctx, name)
+	data, err := readFile(ctx, b, name)
 	if err != nil || len(data) == 0 {
 		return false, err
 	}

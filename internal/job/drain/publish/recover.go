@@ -58,7 +58,7 @@ func IsPending(ctx context.Context, location store.Location) (bool, error) {
 		if !it.isOpen() {
 			return false, nil
 		}
-		return isPendingIn(ctx, d.backend, d.backend.locate(it))
+		return isPendingIn(ctx, d.backend, d.locate(it))
 	})
 }
 
@@ -151,8 +151,11 @@ func (d *Dest) recoverIfCommitted(ctx context.Context, it item) error {
 	if err != nil {
 		return err
 	}
+	if found == nil && t.tree == nil {
+		return nil
+	}
 	if found == nil {
-		return t.leaveDirs(ctx, t) // if its job is alive, that prepare fails at worst, and is repeated
+		return t.rollBack(ctx, t) // if its job is alive, that prepare fails at worst, and is repeated
 	}
 	return d.recoverItem(ctx, it)
 }

@@ -151,7 +151,7 @@ func (s *site) readObjects(m model) {
 
 		n := node{id: cmp.Or(e.LinkGroup, name), mode: e.Mode, mtime: e.Mtime}
 		if o.Size > 0 {
-			n.data, err = b.read(ctx, name)
+			n.data, err = readFile(ctx, b, name)
 			must(s.t, err)
 		}
 		m[name] = n
@@ -181,7 +181,7 @@ func (s *site) addShadowed(got, want model) {
 
 		n := node{id: as, mode: e.Mode, mtime: e.Mtime}
 		if !isDir {
-			n.data, err = b.read(ctx, name)
+			n.data, err = readFile(ctx, b, name)
 			must(s.t, err)
 		}
 		got[as] = n
@@ -246,6 +246,7 @@ func TestS3(t *testing.T) {
 	t.Run("nested", func(t *testing.T) { testNested(t, s3) })
 	t.Run("undo", func(t *testing.T) { testUndoConflicts(t, s3) })
 	t.Run("appends", func(t *testing.T) { testAppendsAreNotKept(t, s3) })
+	t.Run("room", func(t *testing.T) { testSurvivorsGiveWay(t, s3) })
 	t.Run("merge", func(t *testing.T) { testMerge(t, s3) })
 	t.Run("array", func(t *testing.T) { testJobArray(t, s3) })
 }

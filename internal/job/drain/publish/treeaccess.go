@@ -40,10 +40,10 @@ func (tr *tree) enterDirs(ctx context.Context, t *txn, dirs []dirStep) error {
 		return err
 	}
 
-	return forEach(ctx, len(locked), func(i int) error { return tr.unlockDir(ctx, t, locked[i].Path) })
+	return forEach(ctx, len(locked), func(i int) error { return tr.unlockDir(ctx, locked[i].Path) })
 }
 
-func (tr *tree) leaveDirs(ctx context.Context, t *txn) error {
+func (tr *tree) rollBack(ctx context.Context, t *txn) error {
 	if err := tr.restoreBorrowed(ctx, t); err != nil {
 		return err
 	}
@@ -74,18 +74,13 @@ func (tr *tree) leaveDirs(ctx context.Context, t *txn) error {
 	return nil
 }
 
-func (tr *tree) rollBack(ctx context.Context, t *txn) error { return tr.leaveDirs(ctx, t) }
-
 // unlockDir gives the owner of a directory all permissions, until finishDir.
-func (tr *tree) unlockDir(ctx context.Context, t *txn, name string) error {
+func (tr *tree) unlockDir(ctx context.Context, name string) error {
 	e, err := tr.stat(ctx, name)
 	if !e.isDir() || e.Mode&0o700 == 0o700 {
 		return err
 	}
 
-	if err := t.checkHeld(ctx); err != nil {
-		return err
-	}
 	return tr.chmod(name, e.Mode|0o700)
 }
 

@@ -4,12 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"os"
 	"path"
 	"slices"
-	"strings"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -36,17 +34,6 @@ func (tr *tree) list(ctx context.Context, dir string) ([]store.Entry, error) {
 	})
 	return slices.DeleteFunc(entries, func(e store.Entry) bool { return e.Path == "" }), err
 }
-
-func (tr *tree) checkName(name string) error {
-	for part := range strings.SplitSeq(name, "/") {
-		if len(part) > unix.NAME_MAX {
-			return unix.ENAMETOOLONG
-		}
-	}
-	return nil
-}
-
-func (tr *tree) patchAlignment(int64) int64 { return 1 }
 
 func (tr *tree) enter(ctx context.Context, lockFile item) error {
 	// The last job to leave may remove the area at any time, and another user's job may have created it without having
@@ -251,8 +238,6 @@ func (tr *tree) handOver(_ context.Context, from item, holder string) error {
 	return tr.syncDir(store.WorkDir)
 }
 
-func (tr *tree) locate(it item) string { return it.path() }
-
 func (tr *tree) destroy(ctx context.Context, it item) error {
 	if it.role == roleStaging {
 		if err := tr.removeAll(ctx, it.job.announcement()+tempSuffix); err != nil {
@@ -264,16 +249,6 @@ func (tr *tree) destroy(ctx context.Context, it item) error {
 		return tr.changeTop(ctx, func(*entry) error { return tr.removeAll(ctx, it.dir()) })
 	}
 	return tr.removeAll(ctx, it.dir())
-}
-
-func (tr *tree) read(_ context.Context, name string) ([]byte, error) {
-	f, err := tr.open(name, unix.O_RDONLY)
-	if err != nil {
-		return nil, ignoreMissing(err)
-	}
-	defer f.Close()
-
-	return io.ReadAll(f)
 }
 
 const tempSuffix = "~"

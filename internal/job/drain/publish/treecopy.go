@@ -61,11 +61,15 @@ func (tr *tree) duplicate(ctx context.Context, t *txn, files []*duplication) err
 
 func (tr *tree) duplicateFile(ctx context.Context, c *duplication) error {
 	create := func(name string) error {
-		// A file that cannot be read can only be linked.
-		if c.mustCopy && c.from.Mode&0o400 != 0 {
-			return tr.copyNode(ctx, c.from, name)
+		if !c.mustCopy {
+			if err := tr.link(c.from.Path, name); !cannotLink(err) {
+				return err
+			}
 		}
-		return tr.linkOrCopy(ctx, c.from, name)
+		if c.from.Mode.IsRegular() && c.from.Mode&0o400 == 0 && strings.HasPrefix(name, setPrefix) {
+			return tr.copyUnreadable(ctx, c.from, name)
+		}
+		return tr.copyNode(ctx, c.from, name)
 	}
 
 	// An interrupted attempt may have left a part of a copy. Outside the work area, that must not have the final name.
@@ -85,7 +89,24 @@ func (tr *tree) duplicateFile(ctx context.Context, c *duplication) error {
 	return nil
 }
 
+// copyUnreadable keeps an old version whose mode denies reading it. The record has that mode, for a recovery that finds
+// the file readable.
+func (tr *tree) copyUnreadable(ctx context.Context, from *entry, to string) error {
+	tr.unlocking.Lock() // its other links may be copied at the same time
+	defer tr.unlocking.Unlock()
+
+	if err := tr.chmod(from.Path, from.Mode|0o400); err != nil {
+		return err
+	}
+	err := tr.copyNode(ctx, from, to)
+	return errors.Join(err, tr.chmod(from.Path, from.Mode), tr.syncDir(path.Dir(from.Path)))
+}
+
 func (tr *tree) openRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
+	if length == wholeFile {
+		return tr.open(name, unix.O_RDONLY)
+	}
+
 	f, err := tr.openSource(ctx, name)
 	if err != nil {
 		return nil, err
@@ -236,10 +257,10 @@ func readPadded(f *os.File, off int64, n int) ([]byte, error) {
 	return buf, nil
 }
 
-func (tr *tree) hasContents(ctx context.Context, t *txn, i int, found *entry) bool {
-	slot, _ := tr.stat(ctx, t.join(t.Steps[i].Slot))
+// areEqual reports whether two files are known to have the same contents.
+func (tr *tree) areEqual(ctx context.Context, slot, found *entry) bool {
 	switch {
-	case slot == nil || slot.Mode.Type() != found.Mode.Type() || slot.Size != found.Size:
+	case slot.Mode.Type() != found.Mode.Type() || slot.Size != found.Size:
 		return false
 	case slot.IsSymlink():
 		ours, _ := tr.readLink(slot.Path)

@@ -67,6 +67,7 @@ func (p *preparation) preparePatch(ctx context.Context, s *source) (bool, error)
 	first := &t.Steps[s.steps[0]]
 	oldNames := p.names[d.base.id()]
 	change := &patch{Version: d.base.version, OldSize: d.base.Size, Extents: d.extents, OldPages: map[int64]uint32{}}
+	change.Sums = s.Sums
 	change.New = attrs{Mode: s.Mode, Mtime: s.Mtime, Size: s.Size}
 
 	// The slot of a patch through the name only says that it is not done. If all contents are at hand, it holds
@@ -230,10 +231,21 @@ func (tr *tree) applyPatch(ctx context.Context, t *txn, s *step, file *entry) er
 	if err := tr.setMtime(file.Path, p.New.Mtime); err != nil {
 		return err
 	}
-	if _, err := tr.updateAttrs(ctx, file.Path, p.New.Mode, p.New.Mtime); err != nil {
+	result, err := tr.updateAttrs(ctx, file.Path, p.New.Mode, p.New.Mtime)
+	if err != nil {
 		return err
 	}
-	return tr.syncFile(f)
+	if err := tr.syncFile(f); err != nil || file.version == p.Version || p.HasCopy || p.Sums == "" {
+		return err
+	}
+
+	// An edit outside the extents has survived, just as if it had been made afterwards. But the new mtime hides it, and
+	// the manifest must not vouch for such a file.
+	isIntact, err := t.dest.isExpected(ctx, result, Name{Path: file.Path, Sums: p.Sums})
+	if err == nil && !isIntact {
+		return errBaseLost
+	}
+	return err
 }
 
 func (tr *tree) noteReopened(ctx context.Context, t *txn, file *entry) error {
@@ -269,7 +281,6 @@ func (tr *tree) checkHalfPatched(ctx context.Context, t *txn, s *step, file *ent
 		return nil
 	}
 
-	// An edit outside these extents survives the patch, just as if it had been made afterwards.
 	extents := p.Extents
 	if p.HasCopy {
 		extents = []extent{{Len: p.New.Size, Source: t.join(s.Slot)}}

@@ -12,9 +12,6 @@ import (
 	"github.com/benchfs/benchfs/internal/job/store"
 )
 
-// countOrdered returns a number of renames that take about a second on a network file system.
-func (tr *tree) countOrdered() int { return 1000 }
-
 func (tr *tree) makeDir(ctx context.Context, t *txn, d *dirStep, name string) (bool, error) {
 	if d.Slot != "" {
 		err := tr.renameNew(ctx, t.join(d.Slot), name)
@@ -30,19 +27,24 @@ func (tr *tree) makeDir(ctx context.Context, t *txn, d *dirStep, name string) (b
 	return false, err
 }
 
-// isInstalled is also true of all steps once the transaction has been taken over. apply notices that at its end.
-func (tr *tree) isInstalled(ctx context.Context, t *txn, i int, _ *entry) (bool, error) {
-	if t.Steps[i].Slot == "" {
-		return false, errCorrupt
+func (tr *tree) install(ctx context.Context, t *txn, i int, found *entry) error {
+	s := &t.Steps[i]
+	name := s.Path
+	if s.Slot == "" {
+		return errCorrupt
 	}
 
-	slot, err := tr.stat(ctx, t.join(t.Steps[i].Slot))
-	return slot == nil, err
-}
+	// An empty slot means that the step is done, so a recovery leaves alone what the user has put there since. All
+	// slots look empty once the transaction has been taken over, which apply notices at its end.
+	slot, err := tr.stat(ctx, t.join(s.Slot))
+	if slot == nil {
+		return err
+	}
 
-func (tr *tree) install(ctx context.Context, t *txn, i int, name string, found *entry) error {
-	slot, err := tr.statExisting(ctx, t.join(t.Steps[i].Slot))
-	if err != nil {
+	if isDone, err := tr.patchNamed(ctx, t, s, found); isDone || err != nil {
+		return err
+	}
+	if proceed, err := t.makeWay(ctx, i, found, func() bool { return tr.areEqual(ctx, slot, found) }); !proceed {
 		return err
 	}
 	if slot.isSameFile(found) {
@@ -90,16 +92,21 @@ func (t *txn) nameSibling(name, kind string, i int) string {
 	return path.Join(path.Dir(name), fmt.Sprintf("%s-%s-%s", store.WorkDir, t.item.id, formatIndexed(kind, i)))
 }
 
-func (tr *tree) remove(_ context.Context, t *txn, i int, found *entry) error {
+func (tr *tree) remove(_ context.Context, t *txn, found *entry) error {
+	if found.isDir() {
+		return tr.removeDir(found.Path)
+	}
+
 	// If a reader has the file open, an unlink would leave a hidden name on NFS and FUSE, and with it the directory.
-	err := tr.rename(found.Path, t.joinIndexed(oldKind, i))
+	err := tr.rename(found.Path, t.joinIndexed(oldKind, t.steps[found.Path]))
 	if errors.Is(err, unix.EXDEV) {
 		err = tr.unlink(found.Path)
 	}
-	return ignoreMissing(err) // see isInstalled
+	return ignoreMissing(err) // see install
 }
 
-func (tr *tree) removeDir(_ context.Context, _ *txn, name string) error {
+func (tr *tree) removeDir(name string) error {
+	// Nothing is removed recursively, so a file that someone adds at the last moment keeps its directory.
 	err := tr.rmdir(name)
 	if errors.Is(err, fs.ErrExist) {
 		return errNotEmpty
