@@ -13,6 +13,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -22,20 +23,40 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+var beforePageReport = failpoint.New("mount.loss.before-report")
+
+// PageReports counts the reports of lost mapped pages that a volume has sent to the leader.
+type PageReports struct{ Begun, Ended uint64 }
+
+// CountPageReports tells a drain whether a snapshot may have overtaken a report, and so fails to list a suspect.
+func (v *Volume) CountPageReports() PageReports {
+	ended := v.pageReportsEnded.Load() // first, so that it never exceeds the other
+	return PageReports{Begun: v.pageReportsBegun.Load(), Ended: ended}
+}
+
 // RecordLostPages records that the writeback of mapped pages of ino has failed. The kernel does not try again.
 func (v *Volume) RecordLostPages(ctx context.Context, ino posix.Ino, cause error) {
 	v.Losses.Record(command.At{Dir: ino}, losses.MappedPages, cause)
 
 	// No delegation covers dirty pages, so nothing else keeps a drain from publishing the file without them. We wait
 	// until the file is a suspect, because the program may create a marker of completion as soon as msync returns.
-	// During an outage only the first page waits, and the report continues in the background.
+	// During an outage only the first page waits, and the report continues in the background; see PageReports.
 	warn := func(err error) {
 		v.Cluster.Log.Warn("file not marked as incomplete; a drain may publish it without its lost pages",
 			zap.Uint64("ino", uint64(ino)), zap.Error(err))
 	}
-	if done, isNew := v.startLossTask(ino, func() error { return v.markSuspect(ino) }, warn); isNew {
-		_ = wait.Within(ctx, done, v.Cluster.Timeout)
+	v.pageReportsBegun.Add(1)
+	done, isNew := v.startLossTask(ino, func() error { return v.markSuspect(ino) }, warn)
+	if !isNew {
+		v.pageReportsEnded.Add(1) // the report in progress covers this page
+		return
 	}
+
+	v.tasks.Go(func() {
+		<-done
+		v.pageReportsEnded.Add(1)
+	})
+	_ = wait.Within(ctx, done, v.Cluster.Timeout)
 }
 
 // UpdateLostPaths replaces the paths of files, which may be another client's, with those that the leader has. A file
@@ -67,6 +88,7 @@ func (v *Volume) UpdateLostPaths(ctx context.Context, lost []*losses.File) {
 
 // markSuspect makes snapshots list a file as incomplete.
 func (ss *sessions) markSuspect(ino posix.Ino) error {
+	_ = beforePageReport.Pass() // only delays
 	report := &command.ReportWrites{Files: []command.WriteReport{{Ino: ino, LostOps: true}}}
 	return ss.withSession(ss.tasks.Ctx, func(s *sessionState) error {
 		_, err := s.MutateUntilEnd(&posix.Cred{}, report)

@@ -31,6 +31,8 @@ type sessions struct {
 	reporting chan struct{} // semaphore for reportUsage
 
 	lossTasks sync.Map // chan struct{} by key; see startLossTask
+
+	pageReportsBegun, pageReportsEnded atomic.Uint64 // see PageReports
 }
 
 // sessionState is a session together with the files that are open in it. It implements [session.Writers].

@@ -59,6 +59,13 @@ func TestLostChangesFailTheJob(t *testing.T) {
 			want:   []string{"/out/array.*mmap"}, check: "test ! -e out/marker && test ! -e out/array",
 		},
 		{
+			name: "late report", long: true, flags: "--drain out:/out",
+			failpoints: fullDisk + ";mount.loss.before-report=sleep(10s)",
+			script: `truncate -s 64k out/array; store out/array & await "grep -q 'job will fai[l]' $H/log"
+				echo 1 >out/marker; timeout 5 benchfs drain wait || true; wait $!`,
+			want: []string{"/out/array.*mmap"}, check: "test ! -e out/marker",
+		},
+		{
 			name: "failed fetch", failpoints: fullDisk, flags: "--attach in:/in:rw",
 			script: `store in/array`,
 			want:   []string{"/in/array.*mmap"},

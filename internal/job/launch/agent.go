@@ -374,7 +374,7 @@ func (a *agent) routes() http.Handler {
 		a.updateState(func(s *nodeState) { s.Takeover = t })
 		return none{}, nil
 	})
-	methodCheck.handle(mux, func(context.Context, none) (string, error) { return a.mount.explainEnd(), nil })
+	methodCheck.handle(mux, func(ctx context.Context, _ none) (checkReply, error) { return a.mount.check(ctx), nil })
 	methodInspect.handle(mux, func(ctx context.Context, _ none) (usage, error) { return a.inspect(ctx), nil })
 	methodFinalize.handle(mux, func(ctx context.Context, _ none) (finalizeResult, error) {
 		return a.mount.finalize(ctx), nil

@@ -12,8 +12,10 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/mounttable"
+	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/mount/fusefs"
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
 // A mount that ends before its final commit fails the job; see docs/decisions/0063-dead-mounts.md. This file has the
@@ -84,6 +86,25 @@ func (m *mount) explainEnd() string {
 	return m.ended
 }
 
+// checkReply is what a drain must know about a mount before it trusts a snapshot.
+type checkReply struct {
+	End         string // see mount.explainEnd
+	PageReports volume.PageReports
+}
+
+// check responds within the coordinator's timeout even if the mount hangs, and then uses its last status.
+func (m *mount) check(ctx context.Context) (r checkReply) {
+	if m.explainEnd() == "" {
+		ctx, cancel := context.WithTimeout(ctx, pingTimeout/2)
+		defer cancel()
+		_, _ = m.query(ctx, false)
+	}
+
+	r.End = m.explainEnd()
+	m.update(func() { r.PageReports = m.status.PageReports })
+	return r
+}
+
 // isMounted makes no request to the file system.
 func (s mountState) isMounted() bool {
 	// The table comes first, because a lookup of the path would hang with the file system of a parent directory.
@@ -127,8 +148,11 @@ func (g *group) checkMounts() error {
 	_ = visitAll(g.nodes, pingTimeout, func(ctx context.Context, n *node) error {
 		// The first attempt may find a connection of a dead agent, and only the next one is refused.
 		for n.HasMount && g.mounts.Err() == nil {
-			reason, err := methodCheck.call(ctx, n, none{})
-			g.recordMountEnd(n, reason, err)
+			reply, err := methodCheck.call(ctx, n, none{})
+			g.recordMountEnd(n, reply.End, err)
+			if err == nil {
+				n.update(func() { n.pageReports = reply.PageReports })
+			}
 			if err == nil || errors.Is(err, errNodeLost) || !backoff.Sleep(ctx, pollInterval) {
 				break
 			}
@@ -136,4 +160,26 @@ func (g *group) checkMounts() error {
 		return nil
 	})
 	return context.Cause(g.mounts)
+}
+
+// checkSnapshot follows a snapshot of the drain. It fails if that may lack changes without listing their files.
+func (g *group) checkSnapshot() (err error) {
+	if err := g.checkMounts(); err != nil {
+		return err
+	}
+
+	// During an outage, msync fails before the leader has heard of the loss. A report that has ended by now may still
+	// have followed the snapshot, so only those that had ended at the previous check are certain to be in it.
+	for _, n := range g.nodes {
+		n.update(func() {
+			switch reports := n.pageReports; {
+			case reports.Begun > reports.Ended:
+				err = fmt.Errorf("%s: its mount has lost mapped pages, and has yet to report their files", n.Node)
+			case reports.Begun > n.knownReports:
+				err = cmp.Or(err, round.ErrRetry)
+			}
+			n.knownReports = n.pageReports.Ended
+		})
+	}
+	return err
 }

@@ -15,6 +15,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
 // node is a coordinator's handle on an agent. It is a [transfer.Worker].
@@ -38,6 +39,9 @@ type node struct {
 	mountEnd string    // see group.recordMountEnd
 	state    nodeState // what a relaunched agent must know
 	stopped  bool      // an agent has been told to clean up, so its exit needs no relaunch
+
+	pageReports  volume.PageReports // of its mount, as of the latest check
+	knownReports uint64             // how many of those had ended before the drain's current snapshot
 }
 
 func (n *node) update(f func()) {

@@ -52,7 +52,7 @@ func (o *outputs) open(ctx context.Context, p plan, isTakeover bool, bytesPerSec
 		Description: p.Description,
 		Successor:   isTakeover || o.salvaged,
 		Workers:     o.g.listWorkers,
-		CheckMounts: o.g.checkMounts,
+		CheckMounts: o.g.checkSnapshot,
 		BytesPerSec: bytesPerSec,
 		Warn:        func(text string) { o.g.log.Print(text) },
 	})

@@ -123,8 +123,8 @@ const (
 	methodProbe    method[stage.SourcePlan, none]         = "/probe"
 	methodFetch    method[fetchRequest, none]             = "/fetch"
 	methodPace     method[paceRequest, pace.Sample]       = "/pace"
-	methodArm      method[*takeover, none]                = "/arm"   // nil if no results await stage-out
-	methodCheck    method[none, string]                   = "/check" // see mount.explainEnd
+	methodArm      method[*takeover, none]                = "/arm" // nil if no results await stage-out
+	methodCheck    method[none, checkReply]               = "/check"
 	methodInspect  method[none, usage]                    = "/inspect"
 	methodFinalize method[none, finalizeResult]           = "/finalize"
 	methodPrint    method[[]byte, int]                    = "/print" // see instanceLog

@@ -49,6 +49,8 @@ type Status struct {
 	Lost     []losses.File // the files whose acknowledged changes the mount has dropped so far
 	LostMore bool          // Lost is truncated
 
+	PageReports volume.PageReports
+
 	SourceErrors []string // the latest errors that programs have got from attached data
 	Disconnected bool     // see [fusefs.Mount.IsDisconnected]
 }
@@ -158,6 +160,7 @@ func (m *jobMount) answer(conn net.Conn) {
 		s = m.finalize()
 	}
 	s.Lost, s.LostMore = m.volume.Losses.List() // after the finalization, so that the list is final if s is Flushed
+	s.PageReports = m.volume.CountPageReports()
 	s.SourceErrors = m.fs.ListSourceErrors()
 	s.Disconnected = m.mount.IsDisconnected()
 	_ = gob.NewEncoder(conn).Encode(s) // the agent asks again

@@ -49,7 +49,8 @@ type Options struct {
 	BytesPerSec int64                    // limits the copying until LiftLimit; 0 means no limit
 	Warn        func(string)             // gets a line for the user
 
-	// CheckMounts, if set, follows the snapshot of each round but the last. It fails if a mount of the job has ended.
+	// CheckMounts, if set, follows the snapshot of each round but the last. It fails if a mount of the job has ended,
+	// or has had a loss that the snapshot may not list.
 	CheckMounts func() error
 }
 
