@@ -129,6 +129,7 @@ func (r *restorer) run(ctx context.Context) (err error) {
 	dirs := slices.Concat(levels...)
 	r.firstNames = findFirstNames(dirs)
 	r.visitFiles(ctx, dirs, r.mayBeMostlyHoles, r.measureHoles)
+	r.addMissingSums(ctx, dirs)
 
 	for _, level := range levels {
 		r.visitDirs(ctx, level, r.importDir)
@@ -376,7 +377,8 @@ func (r *restorer) copyFile(ctx context.Context, e *store.Entry) error {
 		return err
 	}
 	whole := store.Piece{File: *e, Span: store.Span{Len: e.Size}, Temp: store.RawString(r.dst.NewTemp(*e))}
-	if _, err := r.dst.CopyFile(ctx, r.src, whole); err != nil {
+	src := &store.SummingSource{Source: r.src, Sums: r.entries[e.Path].Sums}
+	if _, err := r.dst.CopyFile(ctx, src, whole); err != nil {
 		return err
 	}
 

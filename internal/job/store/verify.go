@@ -9,8 +9,8 @@ import (
 
 // ErrCorrupt means that a file has its recorded version, but other contents.
 var ErrCorrupt = errors.New("its contents differ from the checksums that were recorded for it, so it is probably " +
-	"corrupt. Replace it with a good copy, or remove it. If you have edited it on purpose, touch it (in S3, remove " +
-	".benchfs/manifest*) while no job runs. Then run the job again")
+	"corrupt. Replace it with a good copy, or remove it. To accept it as it is, touch it, or in S3 upload it again. " +
+	"Then run the job again")
 
 // A segment must be exactly one block. Otherwise this does not compile.
 var _ [SegmentBytes]struct{} = [blocksum.BlockBytes]struct{}{}

@@ -4,13 +4,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"path"
 	"slices"
+	"strings"
 	"sync"
 
 	"github.com/dustin/go-humanize/english"
 
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/volume/snapshot"
 )
@@ -31,15 +34,74 @@ func (l *lastRound) forgetVanished(ctx context.Context) (lacking []*part) {
 			continue
 		}
 
+		needed := l.chooseRecopies(p.output, vanished)
+		tops := slices.DeleteFunc(slices.Sorted(maps.Keys(needed)), func(name string) bool {
+			return needed[path.Dir(name)]
+		})
+		if len(tops) == 0 {
+			continue
+		}
+
 		l.options.Warn(fmt.Sprintf("copying %s again that the destination no longer has, such as %s",
-			english.Plural(len(vanished), "path", "paths"), p.quotePath(store.Escape(slices.Min(vanished)))))
-		for _, name := range vanished {
-			p.planner.Forget(name)
+			english.Plural(len(tops), "path", "paths"), p.quotePath(store.Escape(tops[0]))))
+		for name := range needed {
+			// Forgetting a directory would also bring back the files in it that are to stay away.
+			if p.planner.Find(name).IsDir {
+				p.planner.Invalidate(name)
+				p.planner.Invalidate(path.Dir(name))
+			} else {
+				p.planner.Forget(name)
+			}
+		}
+		for _, name := range tops {
 			p.recopies = append(p.recopies, store.Escape(name))
 		}
 		lacking = append(lacking, p)
 	}
 	return lacking
+}
+
+// chooseRecopies returns those of the vanished paths that must come back. The user may remove what the job has only
+// restored, as git does when it packs a repository. That stays away, and the job has lost nothing.
+func (e *Engine) chooseRecopies(o *output, vanished map[string]bool) map[string]bool {
+	needed := map[string]bool{}
+	incomplete := map[string]bool{} // restored files whose data has vanished with them, and their directories
+	addWithParents := func(set map[string]bool, name string) {
+		for ; vanished[name]; name = path.Dir(name) {
+			set[name] = true
+		}
+	}
+
+	for name := range vanished {
+		switch n := e.findNode(o, name); {
+		case n == nil || o.restored[store.Escape(name)] != manifest.HashState(&n.Attr):
+			addWithParents(needed, name)
+		case e.locateStub(n.Stub).drain == o:
+			addWithParents(incomplete, name)
+		case n.Attr.Mode.IsRegular() && n.Attr.Size > 0:
+			addWithParents(needed, name) // the nodes may have the only copy
+		}
+	}
+
+	// A directory that comes back gets its links and empty entries too. An old checkpoint in it must not return as a
+	// shell that has its marker of completion, but no data.
+	for _, name := range slices.Sorted(maps.Keys(vanished)) {
+		if needed[path.Dir(name)] && !incomplete[name] {
+			needed[name] = true
+		}
+	}
+	return needed
+}
+
+// findNode returns what the last snapshot has at a path below the directory of a drain, or nil.
+func (e *Engine) findNode(o *output, name string) *plan.Node {
+	n := e.tree.Root(slices.Index(e.drains, o))
+	for component := range strings.SplitSeq(name, "/") {
+		if n != nil {
+			n = n.Child(component)
+		}
+	}
+	return n
 }
 
 // recopy copies again what has vanished from the drains' destinations, since the nodes are about to drop what may be
@@ -87,9 +149,9 @@ func (l *lastRound) attemptRecopy(ctx context.Context) error {
 	return r.Commit(ctx)
 }
 
-// listVanished returns the topmost paths of the manifest at which the destination has nothing. Whatever the owner has
+// listVanished returns the paths of the manifest at which the destination has nothing. Whatever the owner has
 // put in the place of a file or directory is an edit, and stays.
-func (o *output) listVanished(ctx context.Context) (vanished []string, _ error) {
+func (o *output) listVanished(ctx context.Context) (map[string]bool, error) {
 	var mu sync.Mutex
 	isEntered := map[*plan.Copy]bool{o.planner.Find("."): true} // has all that was found
 	err := walkDestination(ctx, o, func(_ store.Store, entry store.Entry) (bool, error) {
@@ -106,9 +168,12 @@ func (o *output) listVanished(ctx context.Context) (vanished []string, _ error) 
 		return nil, err
 	}
 
+	// A directory precedes its entries.
+	vanished := map[string]bool{}
 	for name, c := range o.planner.All() {
-		if _, isFound := isEntered[c]; !isFound && isEntered[o.planner.Find(path.Dir(name))] {
-			vanished = append(vanished, name)
+		dir := path.Dir(name)
+		if _, isFound := isEntered[c]; !isFound && (vanished[dir] || isEntered[o.planner.Find(dir)]) {
+			vanished[name] = true
 		}
 	}
 	return vanished, nil

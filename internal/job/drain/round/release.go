@@ -115,6 +115,7 @@ func (e *Engine) Release(ctx context.Context, files []Releasable) (result Releas
 		case errs[i] != nil:
 			checkErr = home.drain.wrapError(errs[i])
 		case home.drain != nil:
+			e.checkVerifiable(home.drain, home.Path, home.Sums)
 			inos = append(inos, a.Ino)
 			changes = append(changes, command.ReleaseFile{Ino: a.Ino, DataVersion: a.DataVersion, Stub: home.newStub()})
 		}

@@ -101,6 +101,7 @@ func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Pro
 
 	for _, entry := range restored {
 		o.adopt(entry)
+		e.checkVerifiable(o, entry.Path, entry.Sums)
 	}
 	e.checkRestoredLinks(o, restored)
 

@@ -92,6 +92,14 @@ func (f *file) divideSums(isUrgent bool) fileSums {
 	return s
 }
 
+// checkVerifiable warns if a stub for the file at a stored path would have no room for its checksums.
+func (e *Engine) checkVerifiable(o *output, name string, sums blocksum.Sums) {
+	if len(sums) > blocksum.MaxStubBytes {
+		e.warnOnce("unverified", o.quotePath(name)+" is too large to be verified when the job reads it; "+
+			"do not touch it while the job runs")
+	}
+}
+
 // finishSums follows the copies of p, and gives each file its checksums.
 func (r *Round) finishSums(ctx context.Context, p *part) {
 	var group errgroup.Group

@@ -70,8 +70,8 @@ func followRandomChanges(t *testing.T, seed uint64, rounds int) {
 			// An abandoned round leaves its staged data to the next, which may be a successor's.
 			if random.IntN(2) == 0 {
 				r := f.takeSnapshot()
-				f.must(r.Stage(t.Context()))
-				r.Close(t.Context())
+				f.must(r.Stage(f.t.Context()))
+				r.Close(f.t.Context())
 			}
 			if random.IntN(4) == 0 {
 				f.must(f.open("+dst:/out", options))
@@ -109,4 +109,19 @@ func TestContentsDecideAfterTouch(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestUserMayRemoveWhatWasOnlyRestored(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/refs/main=1 dst/refs/lock= dst/mixed/deep/old=1")
+		f.start("job", "+dst:/out")
+		f.do("/out/mixed/deep/new=2")
+		f.must(f.runRound(), os.RemoveAll(f.local("dst/refs")), os.RemoveAll(f.local("dst/mixed")))
+
+		f.checkLost(f.finish(), "")
+		f.checkFiles("dst", "mixed/deep/new=2")
+		if _, err := os.Stat(f.local("dst/refs")); err == nil || len(f.warnings) != 1 {
+			t.Errorf("stat of the removed directory: %v; warnings: %q", err, f.warnings)
+		}
+	})
 }
