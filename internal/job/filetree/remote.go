@@ -2,6 +2,7 @@ package filetree
 
 import (
 	"context"
+	"io"
 	"io/fs"
 	"os"
 
@@ -50,6 +51,19 @@ func (f remoteFile) ReadPage() ([]fs.FileInfo, error) {
 		infos[i], _ = e.Info() // fetched with the entry
 	}
 	return infos, err
+}
+
+// Seek adds SEEK_DATA, which the public API lacks.
+func (f remoteFile) Seek(off int64, whence int) (int64, error) {
+	if whence != unix.SEEK_DATA {
+		return f.File.Seek(off, whence)
+	}
+
+	data, err := volume.Unwrap(f.File).Seek(f.ctx, off, whence)
+	if err != nil {
+		return 0, &fs.PathError{Op: "seek", Path: f.Name(), Err: route.ToErrno(err)}
+	}
+	return f.File.Seek(data, io.SeekStart)
 }
 
 // SetAttrs takes one metadata command, where the public API would take two.

@@ -353,8 +353,10 @@ func (t *Tree) readStream(ctx context.Context, e *Entry, visit SegmentFunc) erro
 }
 
 func (t *Tree) scan(ctx context.Context, f filetree.File, s Span, skipHoles bool, visit SegmentFunc) error {
+	// In BenchFS each search takes requests, which only a long range repays.
+	_, isRemote := t.fs.(filetree.Remote)
 	var findData func(int64) int64
-	if skipHoles {
+	if skipHoles && (!isRemote || s.Len > RangeBytes) {
 		findData = func(off int64) int64 { return seekData(f, off) }
 	}
 

@@ -46,7 +46,7 @@ func (d *Dest) isExpected(ctx context.Context, found *entry, name Name) (bool, e
 	defer dst.Close()
 
 	// The read fails unless the file has this version to the end, so the result is about the very file that the caller
-	// has found, and may go on to delete.
+	// has found, and may then delete.
 	file := store.Entry{Path: name.Path, Size: found.Size, Version: found.version, Sparse: found.Sparse}
 	err = (&store.SummingSource{Source: dst, Sums: name.Sums}).ReadFile(ctx, file)
 	if store.IsStale(err) || store.IsDenied(err) {
