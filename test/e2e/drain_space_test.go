@@ -242,3 +242,15 @@ func (j *hostsJob) runRanks(perHost int, script string) {
 		}
 	}
 }
+
+// The destination has room for two and a half checkpoints, and each job fails after it has replaced the only one.
+func TestDrainGivesUpOldVersionsWhenFull(t *testing.T) {
+	s := newEquippedSite(t)
+	mustSucceed(t, s.Hosts[0].RunAsRoot("cd "+s.Home+" && mkdir disk && mount -t tmpfs -o size=5M none disk"))
+	expectOnHost(t, s.Hosts[0], `set -e; mkdir disk/out; head -c 2M /dev/zero >disk/out/last
+		for attempt in 1 2; do
+			benchfs run --scratch b --mount $PWD/fs --drain disk/out:/out -- sh -ec '
+				head -c 2M /dev/urandom | tee want >fs/new; mv fs/new fs/out/last; exit 3' 2>&1 || [ $? = 3 ]
+			cmp want disk/out/last
+		done`, "to make room for new results")
+}

@@ -210,6 +210,9 @@ func checkDestination(ctx context.Context, s Spec, warn func(string)) error {
 		dir = store.WorkDir
 	}
 	limits, err := dst.Check(ctx, dir)
+	if s.Drain && store.IsFull(err) {
+		return nil // the drain removes old versions when it opens the destination, and fails then if it has no room
+	}
 	if err != nil && !errors.Is(err, store.ErrStaleCache) { // no job resumes from a stage-out
 		return err
 	}
