@@ -19,7 +19,7 @@ var copyPackages = map[string][]string{
 	"attach/spool":  nil,
 	"attach/pace":   nil,
 	"attach":        {"attach/pace", "stage", "attach/spool"},
-	"drain/publish": {"store"},
+	"drain/publish": {"drain/plan"},
 	"drain/timing":  nil,
 	"drain/space":   nil,
 	"drain/plan":    {"store", "drain/space"},
