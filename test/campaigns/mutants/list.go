@@ -3,7 +3,7 @@ package main
 var mutants = []mutant{
 	{
 		"the drain publishes a snapshot from after the end of a mount", "internal/job/launch/outputs.go",
-		"CheckMounts: o.g.checkMounts,", "",
+		"CheckMounts: o.g.checkSnapshot,", "",
 		"./test/e2e", "TestEndOfMountStopsTheJob",
 	},
 	{
