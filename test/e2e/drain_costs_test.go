@@ -128,6 +128,7 @@ func testLevelCosts(t *testing.T, j *meteredJob) {
 // runAttempt runs a job that keeps two checkpoints, and returns its costs. Then it kills the job, or else terminates
 // it, upon which that saves once more.
 func (j *meteredJob) runAttempt(rounds int, terminates bool) (costs map[string]int64) {
+	mustSucceed(j.t, os.RemoveAll(j.dir+"/log")) // or the steps of the last attempt would count
 	j.takeRequests()
 	j.startScript(j.env, j.drainFlag(), stepFunction+fmt.Sprintf(`step started
 		save() {

@@ -169,11 +169,11 @@ func testTwoLiveJobs(j *endingJob) {
 
 	// The destination itself is refused, and the printed command works as it is.
 	salvage := j.findSalvageCommand()
-	start, diverted, _ := strings.Cut(salvage, "--stage-out ")
+	start, relocated, _ := strings.Cut(salvage, "--stage-out ")
 	j.run(1, start+j.drainFlag())
 	j.expectFiles("f=second r=restored")
 	j.run(0, salvage)
-	j.dst, _, _ = strings.Cut(diverted, ":/out")
+	j.dst, _, _ = strings.Cut(relocated, ":/out")
 	j.expectFiles("f=late r=restored")
 }
 

@@ -34,26 +34,26 @@ func describeJob(start time.Time) string {
 // salvageAdvice has the ends of sentences that tell the user how to save the data that the nodes have kept.
 type salvageAdvice struct {
 	Repeat string // to the job's destinations
-	Divert string // to new directories in place of the drains' destinations, if another job has taken one
+	Relocate string // to new directories in place of the drains' destinations, if another job has taken one
 }
 
 func (j *Job) adviseSalvage(p plan) salvageAdvice {
 	name := "salvaged-" + strings.TrimPrefix(filepath.Base(p.Dir), "benchfs-")
-	diverted := slices.Clone(j.StageOut)
-	for i, spec := range diverted {
+	relocated := slices.Clone(j.StageOut)
+	for i, spec := range relocated {
 		if !spec.Drain {
 			continue
 		}
 
 		// A directory beside the destination stays out of the next restore. But the user may have no rights there,
 		// and in S3 there is no way to tell.
-		diverted[i].Drain = false
-		diverted[i].External = store.JoinAddress(spec.External, name)
+		relocated[i].Drain = false
+		relocated[i].External = store.JoinAddress(spec.External, name)
 		if !spec.IsS3() && canCreateSibling(spec.External) {
-			diverted[i].External = filepath.Clean(spec.External) + "-" + name
+			relocated[i].External = filepath.Clean(spec.External) + "-" + name
 		}
 	}
-	return salvageAdvice{Repeat: j.describeSalvage(p, j.StageOut), Divert: j.describeSalvage(p, diverted)}
+	return salvageAdvice{Repeat: j.describeSalvage(p, j.StageOut), Relocate: j.describeSalvage(p, relocated)}
 }
 
 // canCreateSibling is false for a mount point, whose parent may vanish with its container.
@@ -89,7 +89,7 @@ func (j *Job) describeSalvage(p plan, specs []stage.Spec) string {
 func describeIncomplete(err error, salvage salvageAdvice) error {
 	if errors.Is(err, publish.ErrSuperseded) {
 		return fmt.Errorf("%v\nThis job has stopped, because it no longer holds its destination. Its last results "+
-			"can go to a new directory; %s", err, salvage.Divert)
+			"can go to a new directory; %s", err, salvage.Relocate)
 	}
 	return fmt.Errorf("%v\nStage-out is incomplete; %s", err, salvage.Repeat)
 }

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"context"
 	"fmt"
 	"io"
 	"log"
@@ -86,7 +85,11 @@ func (t *throttle) countRoundTrips() float64 {
 
 func (t *throttle) delayBytes(n int) {
 	if limit := t.limit.Load(); limit != nil {
-		check(limit.WaitN(context.Background(), n))
+		// The limiter grants too much if the times of its calls are out of order, as they are on a busy host.
+		t.mu.Lock()
+		reservation := limit.ReserveN(time.Now(), n)
+		t.mu.Unlock()
+		time.Sleep(reservation.Delay())
 	}
 }
 

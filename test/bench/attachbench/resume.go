@@ -136,8 +136,18 @@ func measureExcess(s *slowStore) {
 	s.run(0, s.setup+"rclone copy "+s.rcloneName+"/data $SHARED/data")
 	s.useCheckpoints(c, "load", "$SHARED", 1, count)
 
+	// The destination's own rate is that of a plain parallel copy of as many checkpoints as the disks hold.
+	s.run(0, "mkdir $SHARED/plain")
+	s.useCheckpoints(c, "save", "$SHARED/plain", 1, count/factor)
+	s.switchOn()
+	start := time.Now()
+	s.run(0, s.setup+"rclone copy --transfers 16 --ignore-checksum $SHARED/plain "+s.rcloneName+"/plain")
+	plainRate := float64(count/factor) * c.bytes() / time.Since(start).Seconds()
+
 	fmt.Printf("\nA job with %d disks of %d MiB has written %.1f times that, with a drain to %s\n",
 		ranks, diskBytes/mib, total/float64(ranks*diskBytes), s.kind)
 	fmt.Printf("%.1f s, %.0f MiB/s; all files are intact in the mount and at the destination\n",
 		seconds, total/mib/seconds)
+	fmt.Printf("%.0f%% of the bandwidth, and %.0f%% of the %.1f MiB/s of rclone; the target is 70%%\n",
+		100*total/seconds/float64(*bandwidth*mib), 100*total/seconds/plainRate, plainRate/mib)
 }

@@ -46,7 +46,7 @@ type Dest struct {
 	log  *manifest.Log // see takeLog
 	warn func(string)  // see Options.Warn
 
-	recovering sync.Mutex // serializes the recoveries of EvictInner
+	recovering sync.Mutex // serializes the recoveries of CheckInner
 
 	recovery  Recovery
 	announced bool

@@ -171,9 +171,9 @@ func (d *Dest) refuseIfRunning(ctx context.Context, other *Dest, items []item) e
 	return ctx.Err()
 }
 
-// EvictInner reports whether dir, which is below the top, has a work area of its own. It returns [ErrNested] if a
+// CheckInner reports whether dir, which is below the top, has a work area of its own. It returns [ErrNested] if a
 // running job drains there, and completes the commit of a killed one. Calls may be concurrent.
-func (d *Dest) EvictInner(ctx context.Context, dir string) (r Recovery, hasArea bool, err error) {
+func (d *Dest) CheckInner(ctx context.Context, dir string) (r Recovery, hasArea bool, err error) {
 	tag := path.Join(dir, store.WorkDirTag)
 	if d.CheckName(tag) != nil {
 		return r, false, nil

@@ -47,12 +47,12 @@ func testNested(t *testing.T, k kind) {
 
 	stop = watch(t, third.Dest)
 	fourth := outer.drain("fourth")
-	_, _, err = fourth.EvictInner(fourth.ctx, "runs/1")
+	_, _, err = fourth.CheckInner(fourth.ctx, "runs/1")
 	expectError(t, err, ErrNested)
 	stop()
 
 	for dir, want := range map[string]bool{"runs": false, "runs/1": true} {
-		if _, hasArea, err := fourth.EvictInner(fourth.ctx, dir); hasArea != want || err != nil {
+		if _, hasArea, err := fourth.CheckInner(fourth.ctx, dir); hasArea != want || err != nil {
 			t.Errorf("%s has a work area: %v, %v", dir, hasArea, err)
 		}
 	}

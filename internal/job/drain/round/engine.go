@@ -249,7 +249,8 @@ func (e *Engine) checkStorage(ctx context.Context, o *output) error {
 // reportRecovery tells what has been recovered in the directory top of a destination.
 func (e *Engine) reportRecovery(o *output, top string, r publish.Recovery) {
 	if r.TakenFrom != "" {
-		e.options.Warn("took over " + o.quotePath(top) + " from " + r.TakenFrom + ", which stops if it is still running")
+		e.options.Warn("took over " + o.quotePath(top) + " from " + r.TakenFrom +
+", which stops if it is still running")
 	}
 	if r.RolledForward {
 		e.options.Warn("completed what an earlier run was publishing at " + o.quotePath(top))

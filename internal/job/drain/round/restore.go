@@ -71,7 +71,7 @@ func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Pro
 	progress, err := stage.Restore(ctx, e.fsys, o.spec, o.location, stage.RestoreOptions{
 		Report: report, Omit: o.dest.Recovery().Survivors,
 		TakeOver: func(ctx context.Context, dir string) (bool, error) {
-			recovery, hasArea, err := o.dest.EvictInner(ctx, dir)
+			recovery, hasArea, err := o.dest.CheckInner(ctx, dir)
 
 			reporting.Lock()
 			defer reporting.Unlock()
