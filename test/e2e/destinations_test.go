@@ -54,9 +54,9 @@ func testDestination(t *testing.T, server *storage.Server) {
 	for i, job := range []struct{ flags, script string }{
 		{drain, change(`mkdir -p empty gone/sub; seq 3000000 >large; echo 1 >log; echo a >gone/sub/a; ln log link
 			echo old >same-size; touch ~/input; ln -s ~/input input; touch -hd 2001-01-01 input; ln -s none dangling
-			mkfifo fifo`)},
+			mkfifo fifo; echo file >turns`)},
 		{drain, change(`seq 9 >>large; echo 2 >>log; mv gone/sub/a a; rm -r gone; echo new >same-size
-			benchfs drain wait; echo 3 >>log`)},
+			rm turns; mkdir -p turns/sub/empty; echo b >turns/sub/b; benchfs drain wait; echo 3 >>log`)},
 		{drain + " --stage-out $DST/copy:/copy", compare + "out; cp -a out copy; rm -f copy/input copy/dangling"},
 		{"--stage-in $DST/copy:/copy", compare + "-x input -x dangling copy; test $(date -r ~/input +%Y) != 2001"},
 	} {

@@ -28,6 +28,10 @@ type drainedDir struct {
 func (r *restorer) survey(ctx context.Context) [][]*drainedDir {
 	top := &drainedDir{Entry: store.NewImpliedDir(".")}
 	levels := walkLevels(top, func(level []*drainedDir) { r.visitDirs(ctx, level, r.surveyDir) })
+	if r.stored == nil && r.failures.err() == nil {
+		r.addUnlisted(ctx, slices.Concat(levels...))
+		levels = walkLevels(top, func([]*drainedDir) {})
+	}
 	r.visitFiles(ctx, slices.Concat(levels...), r.lacksTarget, r.readTarget)
 	if r.failures.err() != nil || ctx.Err() != nil {
 		return nil

@@ -6,7 +6,10 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"net/url"
 	"path"
+	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -23,7 +26,8 @@ type bucket struct {
 	client *minio.Client
 	prefix string // ends with a slash
 
-	cache map[objectVersion]entry
+	cache   map[objectVersion]entry
+	written *keyLog
 }
 
 type objectVersion struct {
@@ -46,6 +50,24 @@ func (b *bucket) read() (tree, error) {
 	objects, err := b.list("")
 	if err != nil {
 		return nil, err
+	}
+
+	// With versioning, MinIO lists nothing below a key that has ever been an object.
+	for key := range b.written.Range {
+		key := key.(string)
+		isKey := func(o minio.ObjectInfo) bool { return o.Key == key }
+		if !b.written.hasAncestor(key) || slices.ContainsFunc(objects, isKey) {
+			continue
+		}
+
+		o, err := b.client.StatObject(context.Background(), s3server.Bucket, key, minio.StatObjectOptions{})
+		if err != nil && minio.ToErrorResponse(err).Code != minio.NoSuchKey {
+			return nil, err
+		}
+		if err == nil && o.VersionID != "" {
+			o.ETag += o.VersionID // for the cache, since this time has only seconds
+			objects = append(objects, o)
+		}
 	}
 
 	t := tree{}
@@ -133,10 +155,34 @@ func (b *bucket) write(name, data string, _ bool) error {
 	return err
 }
 
+// keyLog is the set of keys that clients have tried to write. It gets all that they send.
+type keyLog struct{ sync.Map }
+
+var putPattern = regexp.MustCompile(`^PUT /` + s3server.Bucket + `/([^ ?]+)`)
+
+// Write relies on clients waiting for each response, so that a request begins a read.
+func (l *keyLog) Write(p []byte) (int, error) {
+	if m := putPattern.FindSubmatch(p); m != nil {
+		key, _ := url.PathUnescape(string(m[1])) // the client has escaped it
+		l.Store(key, true)
+	}
+	return len(p), nil
+}
+
+func (l *keyLog) hasAncestor(key string) bool {
+	for dir := path.Dir(key); dir != "."; dir = path.Dir(dir) {
+		if _, ok := l.Load(dir); ok {
+			return true
+		}
+	}
+	return false
+}
+
 // relay connects the hosts to a server outside their network.
 type relay struct {
 	listener net.Listener
 	server   string
+	written  keyLog
 	open     sync.Map // from a client's net.Conn to a channel that is closed when the server has closed its side
 }
 
@@ -166,7 +212,7 @@ func (r *relay) forward(client net.Conn) {
 	defer server.Close()
 
 	go func() {
-		_, _ = io.Copy(server, client)
+		_, _ = io.Copy(server, io.TeeReader(client, &r.written))
 		_ = server.(*net.TCPConn).CloseWrite()
 	}()
 	_, _ = io.Copy(client, server)

@@ -108,7 +108,9 @@ func (r *runner) createDestination(server *storage.Server) (err error) {
 	}
 
 	r.location = "s3://" + s3server.Bucket + "/" + prefix
-	r.destination = &bucket{client: server.S3, prefix: prefix + "/", cache: map[objectVersion]entry{}}
+	r.destination = &bucket{
+		client: server.S3, prefix: prefix + "/", cache: map[objectVersion]entry{}, written: &r.relay.written,
+	}
 
 	r.relay.server = server.S3.EndpointURL().Host
 	r.relay.listener, err = r.site.Hosts[numHosts].Listen()
@@ -265,6 +267,14 @@ func (r *runner) editDestination(mayReplace func(name string) bool) error {
 		}
 		if isRegular(old.Mode) && !mayReplace(name) {
 			continue
+		}
+
+		// No listing may ever show what the owner writes there; see bucket.read.
+		if b, ok := r.destination.(*bucket); ok && r.storage.Name == "minio-versioned" {
+			key := b.prefix + name
+			if b.written.hasAncestor(key) || isDir(old.Mode) && b.written.hasAncestor(key+"/") {
+				continue
+			}
 		}
 
 		// The size stays if it can, which makes the edit harder to notice.
