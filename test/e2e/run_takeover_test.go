@@ -18,7 +18,7 @@ func killLauncher(t *testing.T, flags string) *hostsJob {
 	t.Cleanup(func() { t.Log(j.read("log")) })
 
 	command, err := s.Hosts[1].Start(`exec benchfs run --scratch $SCRATCH --mount $TMPDIR/fs ` + flags +
-		` -- sh -c 'echo started; exec sleep 600' >>log 2>&1`)
+		` -- sh -ec 'echo started; exec sleep 600' >>log 2>&1`)
 	mustSucceed(t, err)
 	j.awaitOutput("started")
 

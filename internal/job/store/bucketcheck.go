@@ -1,7 +1,6 @@
 package store
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -38,11 +37,13 @@ func (b *Bucket) Check(ctx context.Context, dir string) (Limits, error) {
 	running.Go(func() { partsErr = b.checkPartCopy(ctx, source, inParts) })
 	running.Wait()
 
-	return 0, cmp.Or(
-		describeRefusal("read from the bucket", "s3:GetObject", readErr),
-		describeRefusal("copy within the bucket", "CopyObject", copyErr),
-		describeRefusal("copy in parts within the bucket", "UploadPartCopy", partsErr),
-	)
+	if readErr != nil {
+		return 0, describeRefusal("read from the bucket", "s3:GetObject", readErr)
+	}
+	if copyErr != nil {
+		return 0, describeRefusal("copy within the bucket", "CopyObject", copyErr)
+	}
+	return 0, describeRefusal("copy in parts within the bucket", "UploadPartCopy", partsErr)
 }
 
 // describeRefusal returns nil for a nil error.

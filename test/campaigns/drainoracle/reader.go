@@ -148,7 +148,8 @@ func (e *evidence) checkAbsences(absences []absence) (found []finding) {
 	}
 	var suspects []*suspect
 	for _, a := range absences {
-		suspects = append(suspects, &suspect{absence: a, floor: e.findFloor(a.begin)})
+		// In S3 the reader has asked for an object, which a directory of that name is not.
+		suspects = append(suspects, &suspect{absence: a, floor: e.findFloor(a.begin), wasFile: e.storage.IsS3})
 	}
 
 	for in := range e.listInstants() {
