@@ -184,6 +184,7 @@ func (c *trial) conclude(allowed ...model) {
 
 	j := c.site.drain("last")
 	state := allowed[c.site.expect(allowed...)]
+	j.expectManifest(c, state)
 
 	if len(j.Recovery().Kept) > 0 && c.random.IntN(2) == 0 {
 		j = c.site.undo("set")

@@ -233,6 +233,7 @@ func TestS3(t *testing.T) {
 		crashRecovery(&trial{T: t, site: newSite(t, s3), states: states, keep: "set", random: random, point: 8})
 	})
 	t.Run("large", testLargeObjects)
+	t.Run("markers", testRefusedMarkers)
 	t.Run("limited", testLimitedServer)
 	t.Run("late error", testLateErrorOfCopy)
 	t.Run("survivors", testSurvivorsOfLiveJob)

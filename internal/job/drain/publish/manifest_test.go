@@ -1,0 +1,46 @@
+package publish
+
+import (
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/benchfs/benchfs/internal/job/manifest"
+)
+
+// expectManifest checks that the manifest describes exactly this state.
+func (j *job) expectManifest(t testing.TB, state model) manifest.Manifest {
+	t.Helper()
+	m, err := j.ReadManifest(j.ctx)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	if got := slices.Sorted(maps.Keys(m)); !slices.Equal(got, state.listPaths()) {
+		t.Fatalf("the manifest has %q, want %q", got, state.listPaths())
+	}
+	for name, n := range state {
+		if e := m[name]; e.Mode.Type() != n.mode.Type() || e.Mtime != n.mtime {
+			t.Fatalf("the manifest has %+v, want mode %v and mtime %d", e, n.mode, n.mtime)
+		}
+	}
+	return m
+}
+
+func testRefusedMarkers(t *testing.T) {
+	j := newSite(t, s3).drain("job")
+	j.actor.setHook(func(op operation) error {
+		if op.call == http.MethodPut && strings.HasSuffix("/"+op.path, "/") {
+			return statusError(http.StatusBadRequest)
+		}
+		return nil
+	})
+
+	state := parseModel("d/f=1")
+	j.publish(state, "")
+	if e := j.expectManifest(t, state)["d"]; e.Version != manifest.NoMarker {
+		t.Errorf("the directory is recorded as %+v", e)
+	}
+}

@@ -1,0 +1,86 @@
+package e2e
+
+import (
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/benchfs/benchfs/test/support/s3server"
+	"github.com/benchfs/benchfs/test/support/sandbox"
+)
+
+func TestRestoreReconcilesWithManifest(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.runScript(0, "--drain out:/out", `cd out; mkdir step
+		for f in step/a purged edited private; do echo old >$f; done; ln -s $H/earlier-mount/out/step latest`)
+	sh(t, j.dir, "cd out; rm purged; echo new >edited; chmod 600 private; mkdir made")
+
+	output := j.runScript(0, "--drain out:/out", `cd out; grep new edited; grep old step/a; [ -d made ]
+		[ $(stat -c %a private) = 600 ]; [ ! -e purged ]`)
+	sh(t, j.dir, "cp -r out copy; echo >>$(ls copy/.benchfs/manifest.*)")
+	output += j.runScript(1, "--drain copy:/out", "true")
+	for _, want := range []string{
+		"no longer has 1 file of earlier jobs, such as 'purged'", "/earlier-mount', or make the link relative",
+		"remove .benchfs/manifest.*",
+	} {
+		if !strings.Contains(output, want) {
+			t.Errorf("the output lacks %q:\n%s", want, output)
+		}
+	}
+
+	// A manifest does not keep a job that drains further up from removing its directory.
+	sh(t, j.dir, "mkdir all; mv out all")
+	j.runScript(0, "--drain all:/all", "rm -r all/out")
+	sh(t, j.dir, `[ "$(ls -A all)" = .benchfs ]`)
+}
+
+func TestDeletedPrefixesStayDeleted(t *testing.T) {
+	NeedMount(t)
+	endpoint, s3 := s3server.Start(t)
+	t.Setenv("AWS_ENDPOINT_URL", endpoint)
+	mustSucceed(t, s3.EnableVersioning(t.Context(), s3server.Bucket))
+	t.Run("versioned", testDeletedPrefixes)
+}
+
+func testDeletedPrefixes(t *testing.T) {
+	const dst = stageBucket + "run"
+	j := newLocalJob(t)
+	j.runScript(0, "--drain "+dst+":/out", `cd out; mkdir -p lock/deep file empty $(seq -f many/%g 9)
+		echo >lock/deep/f; echo >file/f; benchfs drain wait; rm -r lock file many/[2-9]; echo >file`)
+	const check = `check() {
+			[ ! -e $1/lock ]; [ -f $1/file ]; find $1
+			[ "$(find $1 -printf '%P\n' | sort | xargs)" = 'empty file many many/1' ]
+		}; `
+	j.runScript(0, "--drain "+dst+":/out", check+"check out")
+	j.runScript(0, "--attach "+dst+":/attached --stage-in "+dst+":/staged --attach "+stageBucket+":/all",
+		check+`check attached; check staged; [ $(date -r all/run +%Y) -gt 1980 ]`)
+}
+
+// An ordinary user drains to the top of a volume, in which another program keeps adding and removing names.
+func TestDrainToSharedVolume(t *testing.T) {
+	sandbox.NeedRoot(t, "create namespaces")
+	NeedMount(t)
+	t.Parallel()
+
+	const script = `
+		mount -t tmpfs -o mode=755,uid=1 site "$PWD"; cd "$PWD"; cp "$BIN"/benchfs* .
+		mknod -m 666 fuse c 10 229; mount --bind fuse /dev/fuse
+		mkdir -p out/logs; chown 1 out; mkdir -m 700 out/lost+found; seq -f out/logs/%g 1000 | xargs touch
+		while [ ! -e started ]; do mkdir out/logs/d; ln -s d out/logs/l; rm -r out/logs/d out/logs/l; done &
+		trap 'touch started; wait' EXIT
+		PATH=$PWD:/usr/bin:/bin HOME=$PWD TMPDIR=$PWD setpriv --reuid 1 --regid 1 --clear-groups \
+			benchfs run --mount fs --drain out:/out -- sh -ec 'touch started; echo 1 >fs/out/result'
+		[ -s out/result ]; [ -d out/lost+found ]`
+	dir, err := os.MkdirTemp("", "site") // the user could not enter t.TempDir
+	mustSucceed(t, err)
+	defer os.Remove(dir)
+
+	cmd := exec.Command("timeout", "120", "unshare", "--mount", "sh", "-ec", script)
+	cmd.Dir = dir
+	cmd.Env = append(os.Environ(), "BIN="+Build(t), "SLURM_JOB_ID=")
+	if out, err := cmd.CombinedOutput(); err != nil || !strings.Contains(string(out), "lost+found") {
+		t.Errorf("%v, want success and a line about lost+found:\n%s", err, out)
+	}
+}
