@@ -149,7 +149,7 @@ func TestConcurrentStageOutsLoseNothing(t *testing.T) {
 	}
 }
 
-func TestDecodeRefusesDamage(t *testing.T) {
+func TestDecodeRefusesCorruption(t *testing.T) {
 	data, err := Encode(Change{Entries: []Entry{{Path: "a\xff"}}})
 	must(t, err)
 	_, err = Decode(data)
@@ -157,13 +157,13 @@ func TestDecodeRefusesDamage(t *testing.T) {
 
 	outside, err := Encode(Change{Entries: []Entry{{Path: "../a"}}})
 	must(t, err)
-	damaged := [][]byte{outside}
+	corrupt := [][]byte{outside}
 	for i := range data {
 		flipped := slices.Clone(data)
 		flipped[i] ^= 1
-		damaged = append(damaged, flipped, data[:i])
+		corrupt = append(corrupt, flipped, data[:i])
 	}
-	for _, data := range damaged {
+	for _, data := range corrupt {
 		if _, err := Decode(data); !errors.Is(err, ErrCorrupt) {
 			t.Fatalf("Decode(%q) = %v", data, err)
 		}

@@ -274,7 +274,7 @@ func (t *txn) removeDirWithArea(ctx context.Context, dir string) error {
 	for _, e := range entries {
 		isManifest := strings.HasPrefix(e.Path, area+"/"+manifest.FilePrefix)
 		isTag := e.Path == path.Join(dir, store.WorkDirTag) && len(entries) > 1
-		if !e.Mode.IsRegular() || !isManifest && !isTag {
+		if !e.Mode.IsRegular() || !isManifest && !isTag && e.Path != path.Join(dir, ownerFile) {
 			return errNotEmpty
 		}
 		names = append(names, e.Path)

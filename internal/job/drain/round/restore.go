@@ -87,11 +87,6 @@ func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Pro
 		Record: func(entry manifest.Entry, a posix.Attr) {
 			entry.Origin = o.newOrigin(&a)
 			entry.Origin.IsRestored = true
-
-			// A prefix that the user has made has no marker. The first round writes one, which attach looks for.
-			if entry.Version == "" {
-				entry.Origin.State = 0
-			}
 			restored[entry.Path] = entry
 		},
 	})
@@ -102,6 +97,11 @@ func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Pro
 	for _, entry := range restored {
 		o.adopt(entry)
 		e.checkVerifiable(o, entry.Path, entry.Sums)
+
+		// A prefix that the user has made has no marker. The first round writes one, which attach looks for.
+		if entry.Version == "" {
+			o.planner.Invalidate(store.Unescape(entry.Path))
+		}
 	}
 	e.checkRestoredLinks(o, restored)
 

@@ -52,7 +52,10 @@ func walkDestination(ctx context.Context, o *output, visit visitFunc) error {
 
 func (w *walker) walkDir(ctx context.Context, dir string) error {
 	var entries []store.Entry
-	if err := w.store.List(ctx, dir, func(page []store.Entry) { entries = append(entries, page...) }); err != nil {
+	err := w.store.List(ctx, dir, func(page []store.Entry) { entries = append(entries, page...) })
+
+	// Another program may have removed a subdirectory since its parent was listed.
+	if err != nil && (dir == "." || !store.IsMissing(err)) {
 		return listError{err, dir}
 	}
 
