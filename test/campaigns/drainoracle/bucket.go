@@ -26,8 +26,9 @@ type bucket struct {
 	client *minio.Client
 	prefix string // ends with a slash
 
-	cache   map[objectVersion]entry
-	written *keyLog
+	cache       map[objectVersion]entry
+	written     *keyLog
+	isVersioned bool
 }
 
 type objectVersion struct {
@@ -56,7 +57,7 @@ func (b *bucket) read() (tree, error) {
 	for key := range b.written.Range {
 		key := key.(string)
 		isKey := func(o minio.ObjectInfo) bool { return o.Key == key }
-		if !b.written.hasAncestor(key) || slices.ContainsFunc(objects, isKey) {
+		if !b.isVersioned || !b.written.hasAncestor(key) || slices.ContainsFunc(objects, isKey) {
 			continue
 		}
 
@@ -64,8 +65,8 @@ func (b *bucket) read() (tree, error) {
 		if err != nil && minio.ToErrorResponse(err).Code != minio.NoSuchKey {
 			return nil, err
 		}
-		if err == nil && o.VersionID != "" {
-			o.ETag += o.VersionID // for the cache, since this time has only seconds
+		if err == nil {
+			o.ETag += fmt.Sprint(o.UserMetadata) // for the cache, since this time has only seconds
 			objects = append(objects, o)
 		}
 	}

@@ -110,6 +110,7 @@ func (r *runner) createDestination(server *storage.Server) (err error) {
 	r.location = "s3://" + s3server.Bucket + "/" + prefix
 	r.destination = &bucket{
 		client: server.S3, prefix: prefix + "/", cache: map[objectVersion]entry{}, written: &r.relay.written,
+		isVersioned: server.Name == "minio-versioned",
 	}
 
 	r.relay.server = server.S3.EndpointURL().Host
@@ -270,7 +271,7 @@ func (r *runner) editDestination(mayReplace func(name string) bool) error {
 		}
 
 		// No listing may ever show what the owner writes there; see bucket.read.
-		if b, ok := r.destination.(*bucket); ok && r.storage.Name == "minio-versioned" {
+		if b, ok := r.destination.(*bucket); ok && b.isVersioned {
 			key := b.prefix + name
 			if b.written.hasAncestor(key) || isDir(old.Mode) && b.written.hasAncestor(key+"/") {
 				continue
