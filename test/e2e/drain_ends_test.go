@@ -95,7 +95,7 @@ func testUndoAfterFailure(j *endingJob) {
 	j.run(0, j.findCommand("To reverse this"))
 	j.expectFiles("last=half new=2")
 	j.run(1, "benchfs drain undo "+j.dst+" unknown")
-	j.expect("log", "lists what is kept")
+	j.expect("log", "lists the old versions")
 
 	j.run(1, "benchfs drain kept --remove "+j.dst+" unknown")
 	j.run(0, "benchfs drain kept --remove "+j.dst)
@@ -128,7 +128,7 @@ func testRecoverAfterKill(j *endingJob) {
 		j.run(0, "mkdir "+inner)
 	}
 	j.run(0, "benchfs drain recover "+inner)
-	j.expect("log", "has no work area")
+	j.expect("log", "nothing to recover")
 	j.expect("log", "recover that too")
 
 	j.run(0, "benchfs drain recover --json "+j.dst)
@@ -229,7 +229,7 @@ func TestDrainUsageErrors(t *testing.T) {
 		{"run --drain out --drain-interval 0 true", 2, "must be at least"},
 		{"drain recover ftp://host", 2, "invalid location"},
 		{"drain recover missing", 1, "No such file"},
-		{"drain undo in", 1, "lists what is kept"},
+		{"drain undo in", 1, "lists the old versions"},
 	} {
 		j.run(tt.code, "benchfs "+tt.line)
 		j.expect("log", tt.want)

@@ -94,10 +94,10 @@ It also lists what 'benchfs drain undo' can bring back.
 
 DST is a directory or s3://BUCKET/PREFIX. No cluster is needed. The next job that
 drains to DST does the same by itself. A stage-out to DST that is still running
-is taken for a killed one, and fails.
+is treated as killed, and fails.
 
-A step that spans several destinations is completed at all of them. Name those
-as OTHER whose URLs have other settings than DST, to allow the use of these.`,
+If the job had several destinations, the step is completed at all of them. If one
+of them needs other S3 settings than DST, such as a profile, give its URL as OTHER.`,
 		Example: `  benchfs drain recover ~/runs/42
   benchfs drain recover --json 's3://results/run7?profile=site'`,
 		Args: cobra.MinimumNArgs(1),
@@ -171,9 +171,9 @@ func recoverDestination(ctx context.Context, a *app.App, arg string, others []st
 	case r.RolledForward:
 		a.Printf("%s: completed what a job was publishing\n", a.Printable(top))
 	case r.NoWorkArea:
-		a.Printf("%s: has no work area in use; destinations inside it were not checked\n", a.Printable(top))
+		a.Printf("%s: nothing to recover; other destinations inside it were not checked\n", a.Printable(top))
 	default:
-		a.Printf("%s: nothing was being published; destinations inside it were not checked\n", a.Printable(top))
+		a.Printf("%s: nothing was being published; other destinations inside it were not checked\n", a.Printable(top))
 	}
 	for _, dir := range out.Partial {
 		a.Printf("%s has part of a later state; see %s there\n", a.Printable(dir), publish.MissingList)
@@ -190,8 +190,8 @@ func undoCommand(a *app.App) *cobra.Command {
 		Use:   "undo DST [ID]",
 		Short: "Bring back what the end of a failed job has replaced or removed",
 		Long: `Take DST back to its state before a job failed or was terminated. Use this if the
-job has left a half-written checkpoint in place of a good one. ID is the one that
-the job has printed, by default the newest; 'benchfs drain kept' lists them.
+job has left a half-written checkpoint in place of a good one. ID names a set of
+old versions, by default the newest. 'benchfs drain kept' lists the IDs.
 
 Nothing is destroyed: the command prints another that reverses it. No cluster is
 needed. A job that is draining to DST stops with an error.`,
@@ -225,7 +225,7 @@ func undo(ctx context.Context, a *app.App, arg, id string) error {
 	if err != nil {
 		hint := "Fix the cause, and run 'benchfs drain recover' before you try again."
 		if errors.Is(err, publish.ErrNotKept) {
-			hint = "'benchfs drain kept' lists what is kept. A later job that succeeds removes it."
+			hint = "'benchfs drain kept' lists the old versions. A later job that succeeds removes them."
 		}
 		return app.WithHint(fmt.Errorf("undo in %s: %w", filetree.Quote(top), err), hint)
 	}
@@ -274,7 +274,7 @@ func reportConflicts(a *app.App, top string, conflicts []publish.Conflict) []con
 			out.SavedAs = store.JoinAddress(top, c.SavedAs)
 			outcome = "the other version is " + filetree.Quote(out.SavedAs)
 		}
-		a.Warn(fmt.Sprintf("conflict: %s has been changed since; %s", filetree.Quote(out.Path), outcome))
+		a.Warn(fmt.Sprintf("conflict: %s was changed outside the job; %s", filetree.Quote(out.Path), outcome))
 		all = append(all, out)
 	}
 	return all

@@ -19,7 +19,7 @@ func keptCommand(a *app.App) *cobra.Command {
 	remove := false
 	cmd := &cobra.Command{
 		Use:   "kept DST [ID...]",
-		Short: "List or remove the old versions and incomplete copies at a destination",
+		Short: "List or remove the old versions and survivors at a destination",
 		Long: `List what DST holds beside the results, or only the entries with these IDs.
 
 Old versions are what a failed or terminated job has replaced or removed. They

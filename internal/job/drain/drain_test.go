@@ -236,7 +236,7 @@ func TestSaysWhyWithinAMinute(t *testing.T) {
 		"host7":                               {snapshotErr: &snapshot.BusyError{Clients: []string{"host7"}}},
 		"stuck: no data has reached the destination": {hung: true},
 		"since --drain-limit allows":                 {speed: 10 << 20},
-		"since the destination takes":                {speed: 1 << 20},
+		"since the destination accepts":              {speed: 1 << 20},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			w.maxRound = 1 << 30

@@ -163,10 +163,10 @@ func (m *monitor) noteTiming(now time.Time, wasWriting bool, reason timing.Reaso
 
 	why := "the disks were filling up"
 	if reason == timing.Forced {
-		why = "it did not pause within --drain-interval"
+		why = "the job did not pause within --drain-interval"
 	}
 	return "the drain has saved a snapshot while the job was writing, because " + why + ". Until the drain has " +
-		"saved one from a pause, a kill can leave half-written files, as on a local disk"
+		"saved another during a pause, the destination may have half-written files"
 }
 
 // endRound records the outcome of a round. One that was given up has neither a commit nor an error.
@@ -228,7 +228,7 @@ func (m *monitor) explainSpeed(now time.Time) string {
 	if m.limit > 0 && speed >= m.limit/2 {
 		return "since --drain-limit allows " + bytesize.Format(m.limit) + "/s"
 	}
-	return "since the destination takes " + bytesize.Format(speed) + "/s"
+	return "since the destination accepts only " + bytesize.Format(speed) + "/s"
 }
 
 // diagnose returns [Status].Problem.

@@ -203,7 +203,7 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 func describeDrain(s drain.Status) string {
 	safe := "which is the first"
 	if !s.Safe.IsZero() {
-		safe = fmt.Sprintf("drained state %v old", max(time.Since(s.Safe), 0).Round(time.Second))
+		safe = fmt.Sprintf("the saved snapshot is %v old", max(time.Since(s.Safe), 0).Round(time.Second))
 	}
 	line := fmt.Sprintf("drain: %s copied, %s left in this round, %s",
 		bytesize.Format(s.Copied), bytesize.Format(s.Backlog), safe)

@@ -262,7 +262,7 @@ func (s *finalizer) assessCommit(v *verdict, node string, e *ending) {
 		if e.finalized.Ended == agentDied {
 			effect += ", and perhaps not all of its names can be known"
 		}
-		const remedy = "Run the job again; a drain continues from its last whole state"
+		const remedy = "Run the job again; a drain continues from its last complete snapshot"
 		v.problems = append(v.problems, fmt.Errorf("%s, %s. %s", loss, effect, remedy))
 
 		// These are named wherever they are, since the job may keep its results by other means than stage-out.

@@ -178,7 +178,7 @@ func (d *Dest) Expire(ctx context.Context, succeeded bool) error {
 		if err := d.removeKept(ctx, k.item); err != nil {
 			return d.wrap(err)
 		}
-		d.warn(fmt.Sprintf("removed %s, since only the newest %d incomplete copies are kept", k.Path, maxSurvivors))
+		d.warn(fmt.Sprintf("removed %s; only the newest %d directories of survivors are kept", k.Path, maxSurvivors))
 	}
 	return nil
 }
@@ -228,7 +228,7 @@ func (d *Dest) makeRoom(ctx context.Context, bytes int64, forSet item) (hasRemov
 
 		what := "the old versions that were kept as " + k.ID
 		if k.IsSurvivors {
-			what = "the incomplete copy " + k.Path
+			what = "the survivors in " + k.Path
 		}
 		d.warn("the destination is full; removed " + what + " to make room for new results")
 

@@ -40,7 +40,7 @@ const (
 
 // ErrNested means that a running job drains to a directory above or below the destination.
 var ErrNested = errors.New("one destination cannot be inside another while both are in use; " +
-	"choose one beside it, or wait for that job to end")
+	"choose another destination, or wait for that job to end")
 
 func (d *Dest) getWatchPeriod() time.Duration {
 	if d.location.IsS3() {

@@ -118,7 +118,8 @@ func (t *txn) keepOldVersions(ctx context.Context) error {
 	}
 	if t.mayMakeRoom(err) {
 		// A part of a set would let an undo mix two states.
-		t.dest.warn("there is no room to keep the old versions of what this job replaces, so that cannot be undone")
+		t.dest.warn("there is no room to keep the old versions of the files that this job replaces, " +
+			"so 'benchfs drain undo' cannot bring them back")
 		err = t.dest.removeKept(ctx, t.setItem())
 	}
 	if err != nil {

@@ -286,7 +286,7 @@ func explainRecovery(err error) error {
 	}
 
 	return fmt.Errorf("complete what an earlier job was publishing: %w; remove the cause and try again, "+
-		"or move %s away to accept a mix of two states", err, store.WorkDir)
+		"or move %s away to accept a mix of old and new files", err, store.WorkDir)
 }
 
 // seize takes over an open transaction, and reads its state. It returns nil if there is none with this id.

@@ -70,7 +70,7 @@ func (d *Dest) saveAnnounced(ctx context.Context, job jobID) error {
 	dir, err := d.saveSurvivors(ctx, job, a, nil)
 	if store.IsFull(err) && !d.isPending() && d.lockFile.job.isDrain() {
 		// The staged files may be what fills the disk, and would keep all later jobs from starting.
-		d.warn("the destination is full; removed an earlier job's incomplete copy to make room for new results")
+		d.warn("the destination is full; removed an earlier job's unpublished files to make room for new results")
 		return d.backend.discard(ctx, job.announcement())
 	}
 	if err != nil {

@@ -48,7 +48,8 @@ func (e *Engine) planDrain(p *part) (err error) {
 	}
 
 	if names := p.change.Unstorable; len(names) > 0 {
-		e.warnOnce("unstorable", "file types that the storage lacks are not drained, as for "+p.quotePath(names[0]))
+		e.warnOnce("unstorable", "files of a type that the destination cannot store are not drained, such as "+
+			p.quotePath(names[0]))
 	}
 	if devices := p.change.Devices; len(devices) > 0 {
 		e.warnOnce("device", "device files are not drained, such as "+p.quotePath(devices[0]))
@@ -89,7 +90,7 @@ func (e *Engine) checkLink(o *output, link, target string) {
 		})
 		if filetree.Contains(mount, resolved) && !isDrained {
 			e.warnOnce("link", fmt.Sprintf("the symbolic link %s is drained, but its target %s is not; "+
-				"if the job has written that, drain it too", filetree.Quote(link), filetree.Quote(resolved)))
+				"to save the target, drain it too", filetree.Quote(link), filetree.Quote(resolved)))
 		}
 	}
 }

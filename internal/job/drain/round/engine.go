@@ -235,7 +235,7 @@ func (e *Engine) checkStorage(ctx context.Context, o *output) error {
 
 	// Only a job that runs can make room, by dropping old versions or removing its files.
 	if store.IsFull(err) {
-		e.options.Warn(o.quotePath(".") + " is full, so BenchFS could not check all that it needs of this storage")
+		e.options.Warn(o.quotePath(".") + " is full, so BenchFS could not finish checking its storage")
 		return nil
 	}
 
@@ -250,7 +250,7 @@ func (e *Engine) checkStorage(ctx context.Context, o *output) error {
 func (e *Engine) reportRecovery(o *output, top string, r publish.Recovery) {
 	if r.TakenFrom != "" {
 		e.options.Warn("took over " + o.quotePath(top) + " from " + r.TakenFrom +
-", which stops if it is still running")
+			"; if that job is still running, it will stop")
 	}
 	if r.RolledForward {
 		e.options.Warn("completed what an earlier run was publishing at " + o.quotePath(top))
@@ -363,7 +363,7 @@ func (o *output) formatPath(name string) string {
 func (o *output) quotePath(name string) string { return filetree.Quote(o.formatPath(name)) }
 
 func (o *output) describeConflict(c publish.Conflict) string {
-	text := "conflict: " + o.quotePath(c.Path) + " was changed on both sides"
+	text := "conflict: " + o.quotePath(c.Path) + " was changed both in the job and at the destination"
 	if c.SavedAs == "" {
 		return text + ", and was left as it is"
 	}

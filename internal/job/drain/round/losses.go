@@ -31,11 +31,11 @@ func (e *LossError) Error() string {
 		clauses = append(clauses, english.Plural(more, "more file is", "more files are")+" affected")
 	}
 
-	text := strings.Join(clauses, "; ") + ". The destination keeps its last whole state until "
+	text := strings.Join(clauses, "; ") + ". The destination keeps its last complete snapshot until "
 	if len(e.Reasons) > 0 {
 		return text + "'benchfs drain wait --force' accepts the loss"
 	}
-	return text + "all files can be copied, or the job removes or replaces those"
+	return text + "all files can be copied, or the job removes or replaces the affected files"
 }
 
 // problem is a path at the destination that keeps a state from being whole, although no copy has failed.

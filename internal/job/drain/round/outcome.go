@@ -18,7 +18,7 @@ import (
 func (l *lastRound) handleFailure(ctx context.Context, cause error) {
 	loss, isLoss := errors.AsType[*LossError](cause)
 	if isLoss {
-		reasons := append([]string{"left as it was, since the final state is not whole"}, loss.Reasons...)
+		reasons := append([]string{"left as it was, since the final results are incomplete"}, loss.Reasons...)
 		cause = errors.New(strings.Join(reasons, "; "))
 	}
 
@@ -45,7 +45,7 @@ func (l *lastRound) handleFailure(ctx context.Context, cause error) {
 			// This job may not write there.
 		case l.pending != nil:
 			p.addNotice("publishing was interrupted, so old and new files may be mixed; remove the cause, and then " +
-				"make a salvage run or run " + command)
+				"salvage the results or run " + command)
 		case l.round == nil || p.isEmpty() && len(p.problems) == 0:
 			// There is nothing to save.
 		case !l.round.isPrepared || errors.Is(cause, snapshot.ErrBroken) || ctx.Err() != nil:
@@ -75,7 +75,7 @@ func (p *part) saveSurvivors(ctx context.Context, reasons []string) {
 
 	dir, err := p.dest.SaveSurvivors(ctx, p.listFiles(false), p.dirs, missing)
 	if err != nil {
-		p.result.Failure = errors.Join(p.result.Failure, p.wrapError(fmt.Errorf("save what survives: %w", err)))
+		p.result.Failure = errors.Join(p.result.Failure, p.wrapError(fmt.Errorf("save the survivors: %w", err)))
 		return
 	}
 	p.result.Survivors = p.formatPath(dir)

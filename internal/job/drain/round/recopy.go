@@ -126,7 +126,8 @@ func (l *lastRound) recopy(ctx context.Context) {
 
 	l.salvageable = true
 	for _, p := range lacking {
-		p.result.Failure = p.wrapError(fmt.Errorf("the last changes have arrived, but not what had vanished: %w", err))
+		p.result.Failure = p.wrapError(fmt.Errorf("the last changes have arrived, "+
+			"but the files that had vanished from the destination could not be copied again: %w", err))
 	}
 }
 

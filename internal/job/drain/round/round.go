@@ -61,7 +61,7 @@ func (e *Engine) TakeSnapshot(ctx context.Context) (*Round, error) {
 	// another node has written afterwards. If all mounts are still alive now, it precedes any such failure.
 	if err := e.checkMounts(ctx); err != nil {
 		r.Close(ctx)
-		return nil, fmt.Errorf("%w. The destination keeps its last whole state", err)
+		return nil, fmt.Errorf("%w. The destination keeps its last complete snapshot", err)
 	}
 	if err := r.planDrains(ctx); err != nil {
 		r.Close(ctx)
