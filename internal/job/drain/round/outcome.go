@@ -157,7 +157,7 @@ func (l *lastRound) listEarlierStates(kept map[*part][]publish.Kept) (ids []stri
 		ids = append(ids, l.undoSet)
 	}
 
-	// The last good state may be older than undoSet: forced rounds may have replaced it, or a predecessor that was
+	// The last good state may be older than undoSet: it may have been replaced by a predecessor that was
 	// killed before it could name its set.
 	slices.SortFunc(sets, func(a, b publish.Kept) int { return b.Time.Compare(a.Time) })
 	for _, set := range sets {
