@@ -44,7 +44,16 @@ func (tr *tree) install(ctx context.Context, t *txn, i int, found *entry) error 
 	if isDone, err := tr.patchNamed(ctx, t, s, found); isDone || err != nil {
 		return err
 	}
-	if proceed, err := t.makeWay(ctx, i, found, func() bool { return tr.areEqual(ctx, slot, found) }); !proceed {
+
+	// The copy to another mount below leaves the slot full for a moment, so a repeated step can find its own work. If
+	// the mode denies reading that, only its version can tell.
+	hasContents := func() bool {
+		if (t.recovering || t.resumed) && found.Mode&0o400 == 0 && found.version == s.New {
+			return true
+		}
+		return tr.areEqual(ctx, slot, found)
+	}
+	if proceed, err := t.makeWay(ctx, i, found, hasContents); !proceed {
 		return err
 	}
 	if slot.isSameFile(found) {
