@@ -17,6 +17,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/launch"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
 )
 
 // DrainCommand returns 'benchfs drain'.
@@ -260,7 +261,7 @@ func locateDestination(ctx context.Context, arg string) (top string, _ store.Loc
 			return "", store.Location{}, spec.AddHint(err)
 		}
 	}
-	location, err := store.Locate(ctx, spec.External)
+	location, err := access.Locate(ctx, spec.External)
 	return spec.External, location, err
 }
 

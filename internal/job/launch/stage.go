@@ -18,7 +18,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/stage"
-	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/volume"
 )
@@ -165,7 +165,7 @@ func (l *missingList) remove() {
 // recover them, since that would stop a job that is alive.
 func warnOfMixedSources(ctx context.Context, logger *log.Logger, sources []stage.Spec) {
 	for _, spec := range sources {
-		location, err := store.Locate(ctx, spec.External)
+		location, err := access.Locate(ctx, spec.External)
 		if err != nil {
 			continue // the stage-in or attach reports it
 		}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
 )
 
 // completeAttrs sets the remaining attributes of an entry that has just been written.
@@ -71,11 +72,11 @@ func (m *syncPolicy) diffAttrs(e, old store.Entry) (changes []func() error, _ er
 		return changes, nil
 	}
 
-	want, err := store.ReadXattrs(m.From, m.sourcePath(e))
+	want, err := dir.ReadXattrs(m.From, m.sourcePath(e))
 	if err != nil {
 		return nil, err
 	}
-	have, err := store.ReadXattrs(m.To, name)
+	have, err := dir.ReadXattrs(m.To, name)
 	if err != nil {
 		return nil, err
 	}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 )
 
@@ -54,7 +55,7 @@ func Copy(ctx context.Context, src, dst string, o CopyOptions) (transfer.Progres
 func WriteFile(
 	ctx context.Context, to filetree.FS, name string, mode fs.FileMode, fill func(filetree.File) error,
 ) error {
-	dst := store.NewTree(to, name, store.Options{Unverified: true, Overwrite: true})
+	dst := dir.NewTree(to, name, store.Options{Unverified: true, Overwrite: true})
 	return hideTemp(dst.WriteFile(ctx, ".", mode, fill), name)
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 )
 
@@ -60,7 +61,7 @@ func Mirror(ctx context.Context, src, dst string, o SyncOptions) (transfer.Progr
 	return m.tally.Get(), ctx.Err()
 }
 
-func statTopDir(ctx context.Context, t *store.Tree) (*store.Entry, error) {
+func statTopDir(ctx context.Context, t *dir.Tree) (*store.Entry, error) {
 	top, err := t.Stat(ctx, ".")
 	if err != nil {
 		return nil, err

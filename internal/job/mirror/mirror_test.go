@@ -18,6 +18,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/test/support/treetest"
 )
@@ -114,7 +115,7 @@ func TestBothPoliciesCopyATree(t *testing.T) {
 
 // newTempName returns a name that an interrupted copy of a file could have left.
 func newTempName(name string) string {
-	return store.NewTree(filetree.Local{}, "", store.Options{}).NewTemp(store.Entry{Path: name})
+	return dir.NewTree(filetree.Local{}, "", store.Options{}).NewTemp(store.Entry{Path: name})
 }
 
 func TestFailedMirrorKeepsDestination(t *testing.T) {
@@ -170,7 +171,7 @@ func TestMirrorKeepsLinksAndXattrs(t *testing.T) {
 	_, _, err := runMirror(t.Context(), local, SyncOptions{})
 	a, errA := os.Stat("dst/a")
 	b, errB := os.Stat("dst/b")
-	attrs, errAttrs := store.ReadXattrs(local, "dst/b")
+	attrs, errAttrs := dir.ReadXattrs(local, "dst/b")
 	treetest.Must(t, err, errA, errB, errAttrs)
 	if !os.SameFile(a, b) || !maps.Equal(attrs, map[string]string{"user.new": "x"}) {
 		t.Errorf("linked: %v, attributes: %v", os.SameFile(a, b), attrs)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -27,7 +28,7 @@ type Options struct {
 
 // run is the part of a [transfer.Policy] that [Copy] and [Mirror] share.
 type run struct {
-	src, dst *store.Tree
+	src, dst *dir.Tree
 	walker   *transfer.Walker
 	tally    transfer.Tally
 	fail     func(error)
@@ -41,8 +42,8 @@ func (r *run) start(ctx context.Context, o Options, src, dst string, from, to st
 	to.Unverified = true
 
 	r.fail = o.Fail
-	r.src = store.NewTree(o.From, src, from)
-	r.dst = store.NewTree(o.To, dst, to)
+	r.src = dir.NewTree(o.From, src, from)
+	r.dst = dir.NewTree(o.To, dst, to)
 	r.walker = transfer.OpenLocal(ctx, r.src, r.dst, o.Jobs, &r.tally)
 
 	stopReports := r.tally.StartReports(o.Report)

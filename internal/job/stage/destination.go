@@ -11,6 +11,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
 	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -59,8 +60,8 @@ func PlanDestination(ctx context.Context, l store.Location, proofDir string) (So
 }
 
 // openDestinationDir shows the work area too, and all names as they are stored. In S3 that needs no options.
-func (p SourcePlan) openDestinationDir() *store.Tree {
-	return store.NewTree(filetree.Local{}, p.Route.Source.String(), store.Options{StableVersions: true})
+func (p SourcePlan) openDestinationDir() *dir.Tree {
+	return dir.NewTree(filetree.Local{}, p.Route.Source.String(), store.Options{StableVersions: true})
 }
 
 // parseStubBlob returns the copy at a destination that b is a range of.

@@ -17,6 +17,9 @@ import (
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
+	"github.com/benchfs/benchfs/internal/job/store/s3"
 	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -61,12 +64,12 @@ func openSource(t *testing.T, external string) (_ *Source, warnings *strings.Bui
 	return s, warnings
 }
 
-func openBucket(t *testing.T, url string) *store.Bucket {
-	location, err := store.Locate(t.Context(), url)
+func openBucket(t *testing.T, url string) *s3.Bucket {
+	location, err := access.Locate(t.Context(), url)
 	treetest.Must(t, err)
-	s, err := store.Open(location)
+	s, err := access.Open(location)
 	treetest.Must(t, err)
-	return s.(*store.Bucket)
+	return s.(*s3.Bucket)
 }
 
 func listSource(t *testing.T, s *Source, dir string) (list []wire.SourceEntry, _ error) {
@@ -115,7 +118,7 @@ func readCopy(t *testing.T, fsys filetree.FS, top string) reading {
 		// The file that writeToBucket puts among the survivors has no permissions, so only root could read it.
 		var data []byte
 		if !info.IsDir() && info.Mode().Perm() != 0 {
-			data, err = store.ReadAll(t.Context(), store.NewTree(fsys, "", store.Options{}), name)
+			data, err = store.ReadAll(t.Context(), dir.NewTree(fsys, "", store.Options{}), name)
 		}
 		r[name[len(top)+1:]] = shown{info.Mode(), posix.TimeOf(info.ModTime()), string(data)}
 		return err
@@ -319,7 +322,7 @@ func TestManifestIsOnlyACache(t *testing.T) {
 	}
 
 	// A job adds its results to an old dataset.
-	const files = 2 * store.MaxExamined
+	const files = 2 * s3.MaxExamined
 	for i := range files {
 		putForeign(fmt.Sprint("old", i))
 	}
@@ -381,7 +384,7 @@ func TestForgedManifestAboveALocation(t *testing.T) {
 
 	lies := []manifest.Entry{{Mode: fs.ModeSetuid | 0o755, LinkGroup: "one"}, {Mode: fs.ModeSymlink, Target: "/tmp"}}
 	var forged []manifest.Entry
-	for i := range store.MaxExamined + 1 {
+	for i := range s3.MaxExamined + 1 {
 		e := lies[i%2]
 		e.Path = fmt.Sprint("run/", i)
 		e.Version = strings.Trim(fakeObject{data: "data"}.etag(), `"`)
@@ -405,7 +408,7 @@ func TestForgedManifestAboveALocation(t *testing.T) {
 		t.Errorf("attach shows a forged link, or fails: %v", err)
 	}
 
-	drained, err := new(store.Opener).Open(s.plan.Route.Source, store.Options{Drained: true})
+	drained, err := new(access.Opener).Open(s.plan.Route.Source, store.Options{Drained: true})
 	treetest.Must(t, err)
 	treetest.Must(t, drained.List(t.Context(), ".", func(page []store.Entry) {
 		if slices.ContainsFunc(page, func(e store.Entry) bool { return e.Mode != 0o644 || e.LinkGroup != "" }) {

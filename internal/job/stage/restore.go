@@ -15,6 +15,8 @@ import (
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/filemode"
@@ -66,7 +68,7 @@ func Restore(
 		fsys:     filetree.NewRemote(ctx, fsys),
 		volume:   volume.Unwrap(fsys),
 	}
-	r.dst = store.NewTree(r.fsys, spec.Path, store.Options{})
+	r.dst = dir.NewTree(r.fsys, spec.Path, store.Options{})
 	for _, name := range o.Omit {
 		r.route.Omit = append(r.route.Omit, store.RawString(name))
 	}
@@ -82,12 +84,12 @@ type restorer struct {
 	options  RestoreOptions
 	route    transfer.Route
 	src      store.Store // the destination as the job saw it
-	stored   *store.Tree // the same under its real names, in which modes can be changed; nil for S3
+	stored   *dir.Tree   // the same under its real names, in which modes can be changed; nil for S3
 	sourceID string
 
 	fsys   filetree.FS
 	volume *volume.Volume
-	dst    *store.Tree // the drained directory in fsys
+	dst    *dir.Tree // the drained directory in fsys
 
 	entries     manifest.Manifest // all that is restored, by the paths that the job sees
 	leftOut     sync.Map          // its keys are paths that were listed, but are unreadable or have vanished since
@@ -109,13 +111,13 @@ func (r *restorer) run(ctx context.Context) (err error) {
 	// however it ends.
 	if !r.route.Source.IsS3() {
 		view.OnExclude = r.tally.AddExclusion
-		stored, openErr := store.Open(r.route.Source)
+		stored, openErr := access.Open(r.route.Source)
 		if openErr != nil {
 			return openErr
 		}
 		defer stored.Close()
 
-		r.stored = stored.(*store.Tree)
+		r.stored = stored.(*dir.Tree)
 		if err := r.stored.Relock(); err != nil {
 			return err
 		}

@@ -21,6 +21,9 @@ import (
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
+	"github.com/benchfs/benchfs/internal/job/store/s3"
 	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
@@ -130,18 +133,18 @@ func writeToDirectory(t *testing.T, tree []modelFile) string {
 }
 
 func writeToBucket(t *testing.T, url string, tree []modelFile) {
-	location, err := store.Locate(t.Context(), url)
+	location, err := access.Locate(t.Context(), url)
 	treetest.Must(t, err)
-	s, err := store.Open(location)
+	s, err := access.Open(location)
 	treetest.Must(t, err)
 
 	for _, f := range tree {
 		f.Path = store.Escape(f.Path)
-		_, err := s.(*store.Bucket).Put(t.Context(), f.Entry, f.data)
+		_, err := s.(*s3.Bucket).Put(t.Context(), f.Entry, f.data)
 		treetest.Must(t, err)
 	}
 	for _, name := range notRestored {
-		_, err := s.(*store.Bucket).Put(t.Context(), store.Entry{Path: name}, nil)
+		_, err := s.(*s3.Bucket).Put(t.Context(), store.Entry{Path: name}, nil)
 		treetest.Must(t, err)
 	}
 }
@@ -175,7 +178,7 @@ func checkTree(t *testing.T, fsys filetree.FS, locate func(string) string, tree 
 		if a.Released {
 			data = fsys.(restoredFS).readStub(a)
 		} else if f.IsSymlink() || f.Mode.IsRegular() {
-			data, err = store.ReadAll(t.Context(), store.NewTree(fsys, "", store.Options{}), name)
+			data, err = store.ReadAll(t.Context(), dir.NewTree(fsys, "", store.Options{}), name)
 			treetest.Must(t, err)
 		}
 		if info.Mode() != f.Mode || a.Mtime != f.Mtime || !bytes.Equal(data, f.data) {
@@ -220,7 +223,7 @@ func isOpenable(tree []modelFile, f modelFile) bool {
 func checkRestore(t *testing.T, fsys *client.FS, external string, tree []modelFile, n int) {
 	t.Helper()
 	spec := Spec{Out: true, Drain: true, External: external, Path: fmt.Sprint("/job", n)}
-	location, err := store.Locate(t.Context(), external)
+	location, err := access.Locate(t.Context(), external)
 	treetest.Must(t, err)
 	o := RestoreOptions{Omit: []string{"survivors"}}
 	if n%3 != 0 {
@@ -330,7 +333,7 @@ func TestRestoreFromS3IsExact(t *testing.T) {
 
 	// The first job finds no prefix at all.
 	spec := Spec{External: store.S3Scheme + s3server.Bucket + "/new", Path: "/"}
-	location, err := store.Locate(t.Context(), spec.External)
+	location, err := access.Locate(t.Context(), spec.External)
 	treetest.Must(t, err)
 	_, err = Restore(t.Context(), fsys, spec, location, RestoreOptions{})
 	treetest.Must(t, err)

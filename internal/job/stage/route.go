@@ -11,12 +11,13 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 )
 
 // planStageIn inspects the source and the environment, and returns what all workers must agree on.
 func planStageIn(ctx context.Context, s Spec) (transfer.Route, error) {
-	source, only, err := store.LocateSource(ctx, s.External)
+	source, only, err := access.LocateSource(ctx, s.External)
 	if err != nil {
 		return transfer.Route{}, err
 	}
@@ -41,7 +42,7 @@ func planStageIn(ctx context.Context, s Spec) (transfer.Route, error) {
 
 // hasWorkArea leaves errors to the copy. When in doubt, a directory is the user's.
 func hasWorkArea(ctx context.Context, l store.Location) bool {
-	src, err := store.Open(l)
+	src, err := access.Open(l)
 	if err != nil {
 		return false
 	}

@@ -16,6 +16,8 @@ import (
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/links"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
+	"github.com/benchfs/benchfs/internal/job/store/s3"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -68,8 +70,8 @@ func (p SourcePlan) Open() (*Source, error) {
 	}
 
 	s := &Source{plan: p, src: src, view: view}
-	s.tree, _ = src.(*store.Tree)
-	s.bucket, _ = src.(*store.Bucket)
+	s.tree, _ = src.(*dir.Tree)
+	s.bucket, _ = src.(*s3.Bucket)
 	s.omissions.named = map[error]map[string]bool{}
 	if view != nil {
 		view.OnExclude = func(name string) { s.warnOmitted(name, errJobFile) }
@@ -86,9 +88,9 @@ type Source struct {
 
 	plan   SourcePlan
 	src    store.Store
-	bucket *store.Bucket // src, or nil
-	tree   *store.Tree   // src, or nil
-	view   *links.View   // of tree
+	bucket *s3.Bucket  // src, or nil
+	tree   *dir.Tree   // src, or nil
+	view   *links.View // of tree
 
 	dirs   sync.Map      // set of the paths that are known to be directories
 	public sync.Map      // results of isPublic

@@ -15,6 +15,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
 )
 
 // Spec describes one transfer, which copies the contents of a directory, or one file, into a directory.
@@ -185,7 +186,7 @@ func (s Spec) WrapError(err error) error {
 func Check(ctx context.Context, s Spec, warn func(string)) (err error) {
 	switch {
 	case !s.Out:
-		_, _, err = store.LocateSource(ctx, s.External)
+		_, _, err = access.LocateSource(ctx, s.External)
 	case s.Drain && !s.IsS3():
 		err = checkDrainDir(s.External)
 	default:
@@ -195,11 +196,11 @@ func Check(ctx context.Context, s Spec, warn func(string)) (err error) {
 }
 
 func checkDestination(ctx context.Context, s Spec, warn func(string)) error {
-	location, err := store.Locate(ctx, s.External)
+	location, err := access.Locate(ctx, s.External)
 	if err != nil {
 		return err
 	}
-	dst, err := store.Create(location)
+	dst, err := access.Create(location)
 	if err != nil {
 		return err
 	}

@@ -3,7 +3,6 @@ package store
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io/fs"
 	"regexp"
 	"slices"
@@ -143,8 +142,8 @@ func (l Location) nameRemote() string {
 	return name + ":"
 }
 
-// splitBucket returns the bucket of l, and the start of its keys.
-func (l Location) splitBucket() (bucket, prefix string) {
+// SplitBucket returns the bucket of l, and the start of its keys.
+func (l Location) SplitBucket() (bucket, prefix string) {
 	scheme := FindScheme(l.String())
 	rest := l.String()[len(scheme):] + "/"
 	bucket, prefix, _ = strings.Cut(rest, "/")
@@ -159,8 +158,8 @@ func (l Location) splitBucket() (bucket, prefix string) {
 	return rclone.Bucket, rest
 }
 
-// suggestRemedy says what to check if l cannot be accessed.
-func (l Location) suggestRemedy() string {
+// SuggestRemedy says what to check if l cannot be accessed.
+func (l Location) SuggestRemedy() string {
 	switch scheme := FindScheme(l.String()); {
 	case scheme == googleScheme:
 		return "gs:// needs rclone, and GOOGLE_APPLICATION_CREDENTIALS, 'gcloud auth application-default login' " +
@@ -168,7 +167,7 @@ func (l Location) suggestRemedy() string {
 	case scheme == azureScheme:
 		return "az:// needs rclone, and RCLONE_AZUREBLOB_SAS_URL, or RCLONE_AZUREBLOB_ACCOUNT with RCLONE_AZUREBLOB_KEY"
 	case scheme == rcloneScheme:
-		_, prefix := l.splitBucket()
+		_, prefix := l.SplitBucket()
 		return "check that " + filetree.Quote("rclone lsf "+l.S3.Remote+prefix) + " works"
 	case l.Settings.Anonymous:
 		return "at " + l.S3.Endpoint + "; check the bucket's name, that it is public, and the endpoint"
@@ -176,27 +175,4 @@ func (l Location) suggestRemedy() string {
 		return "at " + l.S3.Endpoint + "; found no AWS credentials"
 	}
 	return "at " + l.S3.Endpoint + "; check the bucket's name, the AWS credentials and the endpoint"
-}
-
-// LocateRecorded is [Locate] for a destination whose address comes from a file that others may have written. It must
-// not let them choose a server, a profile or who pays. So its settings must be the defaults, or those of an address
-// that the user has given.
-func LocateRecorded(ctx context.Context, address string, given []string) (Location, error) {
-	if IsRclone(address) {
-		return Location{}, ErrReadOnly
-	}
-	l, err := ParseAddress(address)
-	if err != nil {
-		return l, err
-	}
-
-	isGiven := slices.ContainsFunc(given, func(address string) bool {
-		other, err := ParseAddress(address)
-		return err == nil && other.Settings == l.Settings
-	})
-	if l.Settings != (s3client.Settings{}) && !isGiven {
-		return l, fmt.Errorf("it also involves %s; if that is yours, run the same job again, "+
-			"or append it to 'benchfs drain recover DST'", filetree.Quote(address))
-	}
-	return Locate(ctx, address)
 }

@@ -13,39 +13,42 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// checksum hashes the segments of a range. Copies from and to S3 use MD5, to match ETags. Others use XXH64 over the
+// Checksum hashes the segments of a range. Copies from and to S3 use MD5, to match ETags. Others use XXH64 over the
 // offsets and contents of the segments that are not all zero, so that holes need not be read.
-type checksum struct {
+type Checksum struct {
 	hash    hash.Hash
-	isMD5   bool
-	hasData bool // a segment has been hashed
+	IsMD5   bool
+	HasData bool // a segment has been hashed
 }
 
-func newChecksum(useMD5 bool) *checksum {
+// NewChecksum returns the checksum of no data.
+func NewChecksum(useMD5 bool) *Checksum {
 	if useMD5 {
-		return &checksum{hash: md5.New(), isMD5: true}
+		return &Checksum{hash: md5.New(), IsMD5: true}
 	}
-	return &checksum{hash: xxhash.New()}
+	return &Checksum{hash: xxhash.New()}
 }
 
-// add is a [SegmentFunc] that never fails.
-func (c *checksum) add(off int64, p []byte) error {
-	if !c.isMD5 {
-		if isZero(p) {
+// Add is a [SegmentFunc] that never fails.
+func (c *Checksum) Add(off int64, p []byte) error {
+	if !c.IsMD5 {
+		if IsZero(p) {
 			return nil
 		}
 		c.hash.Write(binary.BigEndian.AppendUint64(nil, uint64(off)))
 	}
 
-	c.hasData = true
+	c.HasData = true
 	c.hash.Write(p)
 	return nil
 }
 
-func (c *checksum) String() string { return hex.EncodeToString(c.hash.Sum(nil)) }
+// String returns the sum in hexadecimal.
+func (c *Checksum) String() string { return hex.EncodeToString(c.hash.Sum(nil)) }
 
-// isZero compares each byte with its neighbor, because bytes.Equal is vectorized and a loop is not.
-func isZero(p []byte) bool { return len(p) == 0 || p[0] == 0 && bytes.Equal(p[1:], p[:len(p)-1]) }
+// IsZero reports whether p has only zeros. It compares each byte with its neighbor, because bytes.Equal is vectorized
+// and a loop is not.
+func IsZero(p []byte) bool { return len(p) == 0 || p[0] == 0 && bytes.Equal(p[1:], p[:len(p)-1]) }
 
 // Sum returns the checksum of a range of e. It is comparable with other sums of the same range and kind.
 func Sum(ctx context.Context, src Source, e Entry, s Span, useMD5 bool) (string, error) {
@@ -53,8 +56,8 @@ func Sum(ctx context.Context, src Source, e Entry, s Span, useMD5 bool) (string,
 		e.Sparse = false // the zeros count
 	}
 
-	sum := newChecksum(useMD5)
-	err := src.Read(ctx, &e, s, sum.add)
+	sum := NewChecksum(useMD5)
+	err := src.Read(ctx, &e, s, sum.Add)
 	return sum.String(), err
 }
 

@@ -14,6 +14,9 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
+	"github.com/benchfs/benchfs/internal/job/store/s3"
 	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/test/support/s3server"
@@ -105,9 +108,9 @@ func sendAsJSON[T any](t *testing.T, value T) (received T) {
 
 func openStore(t *testing.T, external string) store.Store {
 	t.Helper()
-	location, err := store.Locate(t.Context(), external)
+	location, err := access.Locate(t.Context(), external)
 	treetest.Must(t, err)
-	s, err := store.Open(sendAsJSON(t, location))
+	s, err := access.Open(sendAsJSON(t, location))
 	treetest.Must(t, err)
 
 	t.Cleanup(s.Close)
@@ -115,9 +118,9 @@ func openStore(t *testing.T, external string) store.Store {
 }
 
 // createSource returns a tree with one file.
-func createSource(t *testing.T, name string, data []byte) (*store.Tree, store.Entry) {
+func createSource(t *testing.T, name string, data []byte) (*dir.Tree, store.Entry) {
 	t.Helper()
-	src := store.NewTree(filetree.Local{}, t.TempDir(), store.Options{})
+	src := dir.NewTree(filetree.Local{}, t.TempDir(), store.Options{})
 	treetest.Must(t, os.MkdirAll(src.Join(path.Dir(name)), 0o755), os.WriteFile(src.Join(name), data, 0o644))
 
 	e, err := src.Stat(t.Context(), name)
@@ -203,13 +206,13 @@ func testListing(t *testing.T, s subject) {
 
 	// Directories are the one thing that the two kinds create differently.
 	switch s := s.Store.(type) {
-	case *store.Tree:
+	case *dir.Tree:
 		treetest.Must(t, s.MakeDir(t.Context(), dir, nil))
 		for _, name := range names {
 			treetest.Must(t, s.Root().WriteFile(name, nil, 0o644))
 		}
 		treetest.Must(t, s.FinishDir(dir))
-	case *store.Bucket:
+	case *s3.Bucket:
 		for _, name := range names {
 			_, err := s.Put(t.Context(), store.Entry{Path: name}, nil)
 			treetest.Must(t, err)

@@ -1,4 +1,5 @@
-// Package store reads and writes the files of one side of a copy: a directory ([Tree]) or a prefix in S3 ([Bucket]).
+// Package store defines one side of a copy. Package dir implements it for a directory, package s3 for a prefix in S3,
+// and package access opens whichever an address names.
 //
 // A copy can be killed at any time, its source can change while it is read, its parts can be written by different
 // hosts, and storage can lose a write that it has acknowledged. Both kinds of [Store] therefore ensure the following,
@@ -12,9 +13,9 @@
 // and in any order, and then Commit. What an interrupted copy leaves behind is a temporary file or a multipart upload,
 // which a later Begin can continue.
 //
-// store.go has the interfaces, entry.go their vocabulary, and location.go opens stores. The files tree*.go and
-// output.go implement directories, and bucket*.go and metadata.go implement S3. names.go defines the names that BenchFS
-// reserves at a destination. The package decides neither what to copy nor where the work runs.
+// store.go has the interfaces, entry.go their vocabulary, and address.go and location.go say where a store is. names.go
+// defines the names that BenchFS reserves at a destination. conformance_test.go tests both kinds against this contract.
+// A store decides neither what to copy nor where the work runs.
 //
 // How keys become entries, and what that costs, is in docs/decisions/0054-one-reading-of-a-source.md.
 package store

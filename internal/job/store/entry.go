@@ -8,6 +8,7 @@ import (
 	"os"
 	"path"
 	"strconv"
+	"strings"
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
@@ -42,7 +43,7 @@ type Entry struct {
 	ETagIsMD5 bool  `json:"-"` // Version is a checksum of the object; not known from a listing
 
 	Target string `json:"-"` // of a symlink in a complete listing of S3
-	flaw   error  // see CheckListed
+	Flaw   error  `json:"-"` // see CheckListed
 }
 
 // Inode has the attributes of an [Entry] that only a file system knows.
@@ -90,6 +91,15 @@ func NewEntry(name string, info fs.FileInfo) Entry {
 	return e
 }
 
+// The modes of what other programs have stored are those that the usual umask of 022 yields.
+const (
+	DefaultFileMode fs.FileMode = 0o644
+	DefaultDirMode              = fs.ModeDir | 0o755
+)
+
+// NewImpliedDir returns the entry of a directory whose attributes are not known.
+func NewImpliedDir(name string) Entry { return Entry{Path: name, Mode: DefaultDirMode, Implied: true} }
+
 // statBlockBytes is the unit of st_blocks.
 const statBlockBytes = 512
 
@@ -106,6 +116,12 @@ func (e Entry) StableVersion() string {
 	return formatVersion(e.Size, e.Mtime, 0)
 }
 
+// PackVersion returns all that [Source.Read] needs in order to recognize the contents of e.
+func (e Entry) PackVersion() string { return e.FileID + "/" + e.Version }
+
+// UnpackVersion is the inverse of [Entry.PackVersion].
+func (e *Entry) UnpackVersion(packed string) { e.FileID, e.Version, _ = strings.Cut(packed, "/") }
+
 // Name returns the last component of the path.
 func (e Entry) Name() string { return path.Base(e.Path) }
 
@@ -118,8 +134,8 @@ func (e Entry) IsSpecial() bool { return !e.Mode.IsRegular() && !e.Mode.IsDir() 
 // SafeMode returns the mode for a copy that belongs to this user.
 func (e Entry) SafeMode() fs.FileMode { return e.Mode &^ e.Unsafe }
 
-// isPrivate reports whether a change of the file affects neither another user nor another name.
-func (e Entry) isPrivate() bool { return e.LinkGroup == "" && e.Inode.UID == os.Geteuid() }
+// IsPrivate reports whether a change of the file affects neither another user nor another name.
+func (e Entry) IsPrivate() bool { return e.LinkGroup == "" && e.Inode.UID == os.Geteuid() }
 
 // entryFields is an Entry without its methods.
 type entryFields Entry

@@ -22,19 +22,24 @@ var (
 	ErrNotDir = errors.New("the destination has a file or symbolic link in place of a directory")
 )
 
+// ErrStaleCache means that a file system keeps showing old attributes, even to a caller that asks for current ones.
+// [Tree.Check] returns it only if all else works, along with the limits.
+var ErrStaleCache = errors.New("the file system shows outdated sizes from a cache that cannot be bypassed, so a " +
+	"job could resume from outdated files; mount it without that cache (sshfs: -o dir_cache=no), or use --stage-out")
+
 // IsMissing reports whether err says that a file or object does not exist.
 func IsMissing(err error) bool {
-	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR) || findStatus(err) == http.StatusNotFound
+	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR) || FindStatus(err) == http.StatusNotFound
 }
 
 // IsStale reports whether err, from reading an entry, says that it has changed or vanished since it was listed.
 func IsStale(err error) bool {
-	return errors.Is(err, ErrChanged) || IsMissing(err) || findStatus(err) == http.StatusRequestedRangeNotSatisfiable
+	return errors.Is(err, ErrChanged) || IsMissing(err) || FindStatus(err) == http.StatusRequestedRangeNotSatisfiable
 }
 
 // IsDenied reports whether err says that the user lacks a permission.
 func IsDenied(err error) bool {
-	return errors.Is(err, fs.ErrPermission) || findStatus(err) == http.StatusForbidden
+	return errors.Is(err, fs.ErrPermission) || FindStatus(err) == http.StatusForbidden
 }
 
 // IsFull reports whether err says that a store has run out of space or quota.
@@ -47,8 +52,8 @@ func IsFull(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }
 
-// findStatus returns the HTTP status of an error from S3, or 0.
-func findStatus(err error) int {
+// FindStatus returns the HTTP status of an error from S3, or 0.
+func FindStatus(err error) int {
 	response, _ := errors.AsType[minio.ErrorResponse](err)
 	return response.StatusCode
 }
@@ -81,8 +86,8 @@ func trimAt(op string) string {
 	return strings.TrimSuffix(op, "at")
 }
 
-// dropPath returns the errno of a path error, for a caller that names the file itself.
-func dropPath(err error) error {
+// DropPath returns the errno of a path error, for a caller that names the file itself.
+func DropPath(err error) error {
 	if e, ok := errors.AsType[*fs.PathError](err); ok {
 		return e.Err
 	}

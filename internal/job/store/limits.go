@@ -1,6 +1,9 @@
 package store
 
-import "strings"
+import (
+	"strings"
+	"time"
+)
 
 // Limits is the set of things that a destination cannot keep, although it can keep files and directories.
 type Limits uint
@@ -39,3 +42,7 @@ func (l Limits) String() string {
 	}
 	return "this storage does not keep: " + strings.Join(names, ", ")
 }
+
+// CheckMtime is the time that [Store.Check] sets. It has an odd second and all nine digits, so that any rounding
+// changes it.
+var CheckMtime = time.Unix(1_000_000_001, 123_456_789)

@@ -83,7 +83,7 @@ func CheckListed(dir string, e Entry) error {
 	case len(e.Name()) > posix.NameMax:
 		return errLongName
 	}
-	return e.flaw
+	return e.Flaw
 }
 
 // A temporary name is tempPrefix and three hexadecimal numbers. The first two are hashes of the file's name and of its
@@ -106,8 +106,8 @@ func versionTag(e Entry) string {
 	return fmt.Sprintf("%s%016x-", nameTag(e.Name()), xxhash.Sum64String(e.Version))
 }
 
-// newTempName returns an unused name for a copy of e.
-func newTempName(e Entry) string { return fmt.Sprintf("%s%016x", versionTag(e), rand.Uint64()) }
+// NewTempName returns an unused name for a copy of e.
+func NewTempName(e Entry) string { return fmt.Sprintf("%s%016x", versionTag(e), rand.Uint64()) }
 
 // JournalName returns the temporary name under which a copy from source may keep notes for its next attempt.
 func JournalName(source Location) string { return nameTag(source.String()) + journalSuffix }
@@ -154,6 +154,6 @@ func (l Leftovers) Take(e Entry) []Entry {
 // CanResume reports whether temp is an unfinished copy of this version of e.
 func CanResume(e, temp Entry) bool {
 	// In a shared directory, another user could plant a file of that name, or a hard link to a file of this user.
-	isOurs := temp.Mode.IsRegular() && temp.isPrivate()
+	isOurs := temp.Mode.IsRegular() && temp.IsPrivate()
 	return isOurs && temp.Size == e.Size && strings.HasPrefix(temp.Name(), versionTag(e))
 }

@@ -26,8 +26,8 @@ var permanentErrnos = []syscall.Errno{
 
 // A server that violates the protocol in these ways does so again at each retry.
 var (
-	errWrongRange   = errors.New("the server did not return the requested range")
-	errUnrelatedKey = errors.New("listing has the unrelated key")
+	ErrWrongRange   = errors.New("the server did not return the requested range")
+	ErrUnrelatedKey = errors.New("listing has the unrelated key")
 )
 
 // IsPermanent reports whether waiting cannot help a read that has failed with err. An unknown error may pass.
@@ -44,7 +44,7 @@ func IsPermanent(err error) bool {
 
 	errno, _ := errors.AsType[syscall.Errno](err)
 	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](err)
-	isViolation := errors.Is(err, errWrongRange) || errors.Is(err, errUnrelatedKey)
+	isViolation := errors.Is(err, ErrWrongRange) || errors.Is(err, ErrUnrelatedKey)
 	return IsStale(err) || IsDenied(err) || isUntrusted || isViolation || slices.Contains(permanentErrnos, errno)
 }
 

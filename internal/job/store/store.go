@@ -30,7 +30,7 @@ type Source interface {
 // SegmentFunc receives the bytes of a file at an offset. It must not retain p.
 type SegmentFunc func(off int64, p []byte) error
 
-// Store is a [*Tree] or a [*Bucket]. Paths are relative to its top, which is ".". Its methods are safe for concurrent
+// Store is a dir.Tree or an s3.Bucket. Paths are relative to its top, which is ".". Its methods are safe for concurrent
 // use, and [IsMissing] recognizes their error for a path that does not exist.
 type Store interface {
 	Source
@@ -125,22 +125,23 @@ type Options struct {
 	OnStream func(bytes int64)
 }
 
-func (o *Options) countStep() {
+// CountStep increments o.Steps, if it is set.
+func (o *Options) CountStep() {
 	if o.Steps != nil {
 		o.Steps.Add(1)
 	}
 }
 
-// toStored converts the path of an entry to the one under which it is stored.
-func (o *Options) toStored(name string) string {
+// ToStored converts the path of an entry to the one under which it is stored.
+func (o *Options) ToStored(name string) string {
 	if o.Drained {
 		return Escape(name)
 	}
 	return name
 }
 
-// toListed is the inverse of toStored. It also reports whether a listing shows the entry.
-func (o *Options) toListed(stored string) (name string, visible bool) {
+// ToListed is the inverse of ToStored. It also reports whether a listing shows the entry.
+func (o *Options) ToListed(stored string) (name string, visible bool) {
 	switch {
 	case slices.Contains(o.Omit, stored):
 		return "", false
@@ -171,7 +172,7 @@ type Piece struct {
 	// that of the existing part for a copy to S3.
 	Sum string `json:",omitempty"`
 
-	out *output // see Upload.out
+	Output Output `json:"-"` // see Upload.Output
 }
 
 // Receipt is the result of copying a [Piece]. It survives a round trip through JSON.
@@ -189,31 +190,41 @@ type Upload struct {
 	Temp   string // see Piece.Temp
 	Reused bool   // it is from an interrupted copy
 
-	etags map[int]string // of the parts that S3 already has, by number
-	out   *output        // the open file, if all ranges are written by this process
+	ETags  map[int]string // of the parts that S3 already has, by number
+	Output Output         // the open file, if all ranges are written by this process
+}
+
+// Output is an open file, which only the store that has opened it can write.
+type Output interface {
+	// Release closes the file.
+	Release()
 }
 
 // NewPiece returns the piece for the range s of e, whose index among the ranges counts from 0.
 func (u Upload) NewPiece(e Entry, index int, s Span) Piece {
 	part := index + 1
-	return Piece{File: e, Span: s, Temp: RawString(u.Temp), Part: part, Reuse: u.Reused, Sum: u.etags[part], out: u.out}
+	return Piece{
+		File: e, Span: s, Temp: RawString(u.Temp), Part: part, Reuse: u.Reused,
+		Sum: u.ETags[part], Output: u.Output,
+	}
 }
 
 // Close releases the descriptor that u may hold. It keeps what a later copy can resume.
 func (u Upload) Close() {
-	if u.out != nil {
-		u.out.release()
+	if u.Output != nil {
+		u.Output.Release()
 	}
 }
 
 var (
-	beforeWrite   = failpoint.New("stage.write.before")
+	// BeforeWrite precedes each write of file data.
+	BeforeWrite   = failpoint.New("stage.write.before")
 	beforePublish = failpoint.New("stage.publish.before")
 )
 
-// checkMayPublish directly precedes the step that gives a file its name. A canceled task may have been given to another
+// CheckMayPublish directly precedes the step that gives a file its name. A canceled task may have been given to another
 // worker long ago, and must not replace what has been written since.
-func checkMayPublish(ctx context.Context) error {
+func CheckMayPublish(ctx context.Context) error {
 	if err := beforePublish.Pass(); err != nil {
 		return err
 	}
@@ -236,25 +247,8 @@ func ReadAll(ctx context.Context, s Store, name string) ([]byte, error) {
 	return data, err
 }
 
-// checkUnchanged implements [Source.CheckUnchanged].
-func checkUnchanged(ctx context.Context, s Store, e *Entry) error {
-	now, err := s.Stat(ctx, e.Path)
-	if err != nil {
-		return err
-	}
-	if !now.hasBytesOf(e) {
-		return ErrChanged
-	}
-
-	// The entry of a tree was complete in the listing. Since then, Unlock may have changed its mode.
-	if _, isTree := s.(*Tree); !isTree {
-		*e = now
-	}
-	return nil
-}
-
-// listOnly implements [Options.Only].
-func listOnly(ctx context.Context, s Store, name string, visit func([]Entry)) error {
+// ListOnly implements [Options.Only].
+func ListOnly(ctx context.Context, s Store, name string, visit func([]Entry)) error {
 	e, err := s.Stat(ctx, name)
 	if err != nil {
 		return err

@@ -9,6 +9,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
 	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
@@ -48,10 +49,10 @@ func TestSilentWriteFaultsAreDetected(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			src, e := createSource(t, "f", bytes.Repeat([]byte("data"), 5000))
-			dir := t.TempDir()
-			dst := store.NewTree(faultyFS{filetree.Local{}, tt.alter}, dir, store.Options{})
+			top := t.TempDir()
+			dst := dir.NewTree(faultyFS{filetree.Local{}, tt.alter}, top, store.Options{})
 			err := copyFile(t.Context(), src, dst, e)
-			if left, _ := os.ReadDir(dir); (err == nil) != tt.ok || (len(left) == 1) != tt.ok {
+			if left, _ := os.ReadDir(top); (err == nil) != tt.ok || (len(left) == 1) != tt.ok {
 				t.Errorf("CopyFile = %v, leaving %v", err, left)
 			}
 
@@ -68,20 +69,20 @@ func TestSilentWriteFaultsAreDetected(t *testing.T) {
 // A walk refuses the symlinks that it sees. This one appears after the walk.
 func TestCopyStaysInsideDestination(t *testing.T) {
 	src, e := createSource(t, "sub/f", []byte("data"))
-	dir := t.TempDir()
+	top := t.TempDir()
 	outside := t.TempDir()
-	treetest.Must(t, os.Symlink(outside, dir+"/sub"))
+	treetest.Must(t, os.Symlink(outside, top+"/sub"))
 
-	err := copyFile(t.Context(), src, openStore(t, dir), e)
+	err := copyFile(t.Context(), src, openStore(t, top), e)
 	if escaped, _ := os.ReadDir(outside); err == nil || len(escaped) > 0 {
 		t.Errorf("CopyFile = %v, and wrote %v outside", err, escaped)
 	}
 }
 
 func TestRelockAfterAKill(t *testing.T) {
-	dir := treetest.Create(t, store.WorkDirTag+"=", "d/f=1", "edited=2")
+	top := treetest.Create(t, store.WorkDirTag+"=", "d/f=1", "edited=2")
 	treetest.Must(t, os.Chmod("d/f", 0o040), os.Chmod("d", 0), os.Chmod("edited", 0))
-	killed := openStore(t, dir).(*store.Tree)
+	killed := openStore(t, top).(*dir.Tree)
 	for _, name := range []string{"d", "d/f", "edited"} {
 		e, err := killed.Stat(t.Context(), name)
 		treetest.Must(t, err, killed.Unlock(e))
@@ -95,7 +96,7 @@ func TestRelockAfterAKill(t *testing.T) {
 	treetest.Must(t, err)
 	for range 2 {
 		treetest.Must(t, os.WriteFile(logName, append(log, "\n{torn"...), 0o600))
-		treetest.Must(t, openStore(t, dir).(*store.Tree).Relock())
+		treetest.Must(t, openStore(t, top).(*dir.Tree).Relock())
 	}
 
 	var modes []fs.FileMode

@@ -11,6 +11,8 @@ import (
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
 	"github.com/benchfs/benchfs/internal/model/snapmeta"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/internal/volume/snapshot"
@@ -26,7 +28,7 @@ var errUnknownTask = errors.New("unknown task; run the same version of benchfs o
 type executor struct {
 	cluster      filetree.FS
 	openSnapshot func(snapmeta.File) snapshotReader
-	opener       store.Opener
+	opener       access.Opener
 	steps        atomic.Int64 // see Result.Steps
 	suspension   suspension
 }
@@ -113,7 +115,7 @@ func runPiece(ctx context.Context, t Task, src store.Source, dst store.Store, p 
 		return r, err
 	}
 
-	tree, isTree := dst.(*store.Tree)
+	tree, isTree := dst.(*dir.Tree)
 	switch {
 	case t.Op == opCopyFile:
 		if p.Other != nil && equalsOther(ctx, src, dst, p, t.needsMD5()) {

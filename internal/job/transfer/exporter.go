@@ -10,6 +10,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
 	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/model/snapmeta"
@@ -132,7 +133,7 @@ func (x *Exporter) Export(ctx context.Context, items []Item, o Observer) error {
 
 	// One sync covers all renames. It is needed after cancellation too, since the caller will not export again what
 	// was reported as done.
-	if tree, ok := x.dst.(*store.Tree); ok {
+	if tree, ok := x.dst.(*dir.Tree); ok {
 		if err := tree.FinishDir(store.NewImpliedDir(x.options.Dir)); err != nil {
 			return err
 		}
@@ -184,7 +185,7 @@ func (x *Exporter) newCopier(abort context.CancelCauseFunc, o Observer) *copier 
 // sweepLeftovers gives the jobs the unfinished copies that they can resume, and discards all others. That precedes the
 // copying, which may need their space.
 func (x *Exporter) sweepLeftovers(ctx context.Context, c *copier, jobs []*Job) error {
-	tree, isTree := x.dst.(*store.Tree)
+	tree, isTree := x.dst.(*dir.Tree)
 	if !isTree {
 		x.sweepUploads(jobs)
 		return nil

@@ -22,6 +22,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/model/snapmeta"
 	"github.com/benchfs/benchfs/internal/volume/snapshot"
@@ -143,7 +144,7 @@ func newFixture(t *testing.T, external string, limiter *Limiter) *fixture {
 
 // restart replaces the exporter with one that remembers nothing.
 func (f *fixture) restart(limiter *Limiter) {
-	location, err := store.Locate(f.t.Context(), f.external)
+	location, err := access.Locate(f.t.Context(), f.external)
 	treetest.Must(f.t, err)
 
 	o := ExporterOptions{Dir: ".", Workers: func() []Worker { return f.workers }, Limiter: limiter}

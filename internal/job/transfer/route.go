@@ -7,6 +7,8 @@ import (
 	"github.com/benchfs/benchfs/internal/job/links"
 	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
 )
 
 // Route describes a copy into BenchFS, with all that its workers must agree on. It survives a round trip through JSON,
@@ -27,10 +29,10 @@ type Route struct {
 // OpenSource returns the source as it is copied, which need not be closed. For a directory, it also returns the view
 // through which the store reads.
 func (r *Route) OpenSource() (store.Store, *links.View, error) {
-	return r.openSource(new(store.Opener), nil)
+	return r.openSource(new(access.Opener), nil)
 }
 
-func (r *Route) openSource(opener *store.Opener, steps *atomic.Int64) (store.Store, *links.View, error) {
+func (r *Route) openSource(opener *access.Opener, steps *atomic.Int64) (store.Store, *links.View, error) {
 	options := store.Options{Only: string(r.Only), Omit: toStrings(r.Omit), Drained: r.Drained, Steps: steps}
 	if r.Source.IsS3() {
 		// What looks like another program's folder marker in a drained prefix is a file of the job.
@@ -47,11 +49,11 @@ func (r *Route) openSource(opener *store.Opener, steps *atomic.Int64) (store.Sto
 		Verbatim: r.Drained,
 		Excluded: toStrings(r.Excluded),
 	}}
-	return store.NewTree(view, r.Source.String(), options), view, nil
+	return dir.NewTree(view, r.Source.String(), options), view, nil
 }
 
-func (r *Route) openDestination(fsys filetree.FS, steps *atomic.Int64) *store.Tree {
-	return store.NewTree(fsys, string(r.Dir), store.Options{FromS3: r.Source.IsS3(), Steps: steps})
+func (r *Route) openDestination(fsys filetree.FS, steps *atomic.Int64) *dir.Tree {
+	return dir.NewTree(fsys, string(r.Dir), store.Options{FromS3: r.Source.IsS3(), Steps: steps})
 }
 
 func toStrings(raw []store.RawString) []string {

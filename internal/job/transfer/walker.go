@@ -10,6 +10,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
 )
 
 const (
@@ -49,7 +50,7 @@ type Dir struct {
 // methods are for the [Policy], and are safe for concurrent use.
 type Walker struct {
 	Src   store.Store
-	Dst   *store.Tree
+	Dst   *dir.Tree
 	Tally *Tally
 	// DryRun keeps the walker itself from removing temporary files. It may be set before Walk.
 	DryRun bool
@@ -74,7 +75,7 @@ func newWalker(ctx context.Context, tally *Tally, limit filetree.Pool) *Walker {
 }
 
 // OpenLocal returns a walker that copies in this process, at most jobs files or ranges at a time, until ctx ends.
-func OpenLocal(ctx context.Context, src, dst *store.Tree, jobs int, tally *Tally) *Walker {
+func OpenLocal(ctx context.Context, src, dst *dir.Tree, jobs int, tally *Tally) *Walker {
 	w := newWalker(ctx, tally, filetree.NewPool(jobs))
 	w.Src = src
 	w.Dst = dst

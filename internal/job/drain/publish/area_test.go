@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/test/support/sandbox"
 	"github.com/benchfs/benchfs/test/support/tier"
@@ -143,7 +144,7 @@ func TestAreaFromS3IsRecognized(t *testing.T) {
 	_, err = IsPending(t.Context(), s.location)
 	expectError(t, err, errCopiedArea)
 	must(t, os.Mkdir(s.join("inner"), 0o755))
-	inner, err := store.Locate(t.Context(), s.join("inner"))
+	inner, err := access.Locate(t.Context(), s.join("inner"))
 	must(t, err)
 	_, err = ListEnclosing(t.Context(), inner)
 	expectError(t, err, errCopiedArea)

@@ -16,6 +16,7 @@ import (
 	"github.com/minio/minio-go/v7"
 
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/s3"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -24,7 +25,7 @@ import (
 // A prefix cannot be renamed, so the name of a transaction with its holder is that of a small object, its token. With
 // credentials that cannot delete, objects of the work area are emptied instead, and an empty one counts as missing.
 type bucket struct {
-	store  *store.Bucket
+	store  *s3.Bucket
 	copies chan struct{} // holds a value for each part that is being copied
 
 	cannotDelete atomic.Bool

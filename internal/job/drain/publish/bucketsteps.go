@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/s3"
 )
 
 // stampHeader tells which step has installed an object. An ETag could not: it is not known in advance.
@@ -62,7 +63,7 @@ func (b *bucket) prepareFile(ctx context.Context, t *txn, s *source) error {
 		}
 
 		o.Header = map[string]string{}
-		for key, value := range store.EncodeAttrs(e) {
+		for key, value := range s3.EncodeAttrs(e) {
 			o.Header[metadataPrefix+key] = value
 		}
 	}

@@ -63,7 +63,7 @@ func (c *trial) start() *job {
 
 // addJournal makes most crashes power cuts.
 func (c *trial) addJournal(a *actor) {
-	if c.site.kind != s3 && (c.worst || c.random.IntN(4) > 0) {
+	if c.site.kind != inS3 && (c.worst || c.random.IntN(4) > 0) {
 		a.journal = &journal{stash: c.TempDir(), worst: c.worst || c.random.IntN(2) == 0}
 	}
 }
@@ -354,7 +354,7 @@ func (c *trial) edit() (words []string) {
 
 // write appends to a file, or replaces it.
 func (s *site) write(name, text string, appends bool) error {
-	if s.kind == s3 {
+	if s.kind == inS3 {
 		return s.put(name, node{mode: 0o644, data: []byte(text)})
 	}
 
@@ -378,7 +378,7 @@ func (c *trial) expectEdits(words []string, want model, conflicts []Conflict) {
 	got := c.site.read()
 
 	// An edit that precedes the job's changes must be moved out of the way, so only a concurrent one may shadow.
-	if c.site.kind == s3 && c.isEditConcurrent {
+	if c.site.kind == inS3 && c.isEditConcurrent {
 		c.site.addShadowed(got, want)
 	}
 
@@ -485,9 +485,9 @@ func pauseForRival(c *trial) {
 	// In S3, the one request that was under way is fenced only by a condition on its object.
 	op := c.fired
 	switch {
-	case op.call == "write" && c.site.kind != s3:
+	case op.call == "write" && c.site.kind != inS3:
 		c.expectEdits(nil, rival.state, nil) // it repeats the same bytes, but changes the mtime
-	case c.site.kind != s3 || isInArea(op.path):
+	case c.site.kind != inS3 || isInArea(op.path):
 		c.site.expect(rival.state)
 	case op.call != "DELETE":
 		files := model{}
@@ -502,7 +502,7 @@ func pauseForRival(c *trial) {
 
 func crashSeveral(c *trial) {
 	// One recovery reaches both destinations, and cannot alter the system calls of each in another way.
-	if c.site.kind != s3 {
+	if c.site.kind != inS3 {
 		c.site.kind = local
 	}
 

@@ -6,6 +6,7 @@ import (
 	"sync"
 
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
 )
 
 // maxComparisons bounds the memory of a [comparer]. A forgotten result only costs another read.
@@ -14,7 +15,7 @@ const maxComparisons = 4096
 // comparer compares files with checksums. It remembers the results, because one round can ask about the same file
 // several times, and each answer takes a read of all of it.
 type comparer struct {
-	opener store.Opener
+	opener access.Opener
 
 	mu      sync.Mutex
 	isEqual map[Name]bool // by the version that was read, and the sums that were expected

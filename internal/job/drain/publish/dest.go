@@ -12,6 +12,9 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
+	"github.com/benchfs/benchfs/internal/job/store/s3"
 )
 
 // Options say who opens a destination.
@@ -57,7 +60,7 @@ type Dest struct {
 // none of them. A drain gets [ErrNested] inside the destination of a running one, and must itself run [Dest.Watch].
 // A job must open its destinations one after the other, since recovery can span several.
 func Open(ctx context.Context, location store.Location, o Options) (*Dest, error) {
-	d, err := newDest(ctx, location, store.Create)
+	d, err := newDest(ctx, location, access.Create)
 	if err != nil {
 		return nil, err
 	}
@@ -90,9 +93,9 @@ func newDest(ctx context.Context, l store.Location, open func(store.Location) (s
 	}
 
 	switch s := s.(type) {
-	case *store.Bucket:
+	case *s3.Bucket:
 		d.backend = &bucket{store: s, copies: make(chan struct{}, parallelism)}
-	case *store.Tree:
+	case *dir.Tree:
 		d.backend, err = openTree(ctx, s)
 	}
 	if err != nil {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
 )
 
 // Kept is a directory that a destination holds beside the results: a set of old versions, or survivors.
@@ -249,7 +250,7 @@ func (r *record) mayMakeRoom(err error) bool {
 
 // ListKept returns this user's sets at a location and then the survivors, each oldest first. It changes nothing.
 func ListKept(ctx context.Context, location store.Location) ([]Kept, error) {
-	d, err := newDest(ctx, location, store.Open)
+	d, err := newDest(ctx, location, access.Open)
 	if err != nil {
 		return nil, err
 	}
@@ -290,7 +291,7 @@ func RemoveKept(ctx context.Context, location store.Location, kept []Kept) error
 		return errors.New("results are being published there; try again, or run 'benchfs drain recover' after a kill")
 	}
 
-	d, err := newDest(ctx, location, store.Open)
+	d, err := newDest(ctx, location, access.Open)
 	if err != nil {
 		return err
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/s3"
 )
 
 // manifestStorage is a work area as a [manifest.Storage].
@@ -146,7 +147,7 @@ func (t *txn) updateManifest(ctx context.Context) error {
 
 	// Only a drain needs a manifest. Others start one only where it saves later listings many requests.
 	_, isBucket := t.backend.(*bucket)
-	if !t.item.job.isDrain() && log.IsEmpty() && (!isBucket || len(t.Steps) <= store.MaxExamined) {
+	if !t.item.job.isDrain() && log.IsEmpty() && (!isBucket || len(t.Steps) <= s3.MaxExamined) {
 		return t.checkHeld(ctx)
 	}
 	change, err := t.describeChange(ctx)

@@ -30,7 +30,7 @@ func (j *job) expectManifest(t testing.TB, state model) manifest.Manifest {
 }
 
 func testRefusedMarkers(t *testing.T) {
-	j := newSite(t, s3).drain("job")
+	j := newSite(t, inS3).drain("job")
 	j.actor.setHook(func(op operation) error {
 		if op.call == http.MethodPut && strings.HasSuffix("/"+op.path, "/") {
 			return statusError(http.StatusBadRequest)

@@ -135,7 +135,7 @@ func (g *generator) newMode(old fs.FileMode) fs.FileMode {
 
 func (g *generator) newPath(m model) string {
 	names := []string{"a", "b", "c", ".benchfs_", "x y+%ü?", strings.Repeat("n", 255), "\xff\n"}
-	if g.kind == s3 {
+	if g.kind == inS3 {
 		names = names[:5]
 	}
 

@@ -13,6 +13,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
 )
 
 // A drain restores all that is below its destination, and may leave the only copy of a file there. So a drain is
@@ -105,7 +106,7 @@ func (d *Dest) checkAncestors(ctx context.Context) error {
 
 func (d *Dest) checkAncestor(ctx context.Context, location store.Location) error {
 	// A job needs nothing outside its destination, so it passes over what it cannot read.
-	outer, err := newDest(ctx, location, store.Open)
+	outer, err := newDest(ctx, location, access.Open)
 	if err != nil {
 		return nil
 	}
@@ -192,7 +193,7 @@ func (d *Dest) CheckInner(ctx context.Context, dir string) (r Recovery, hasArea 
 
 	location := d.location
 	location.Path = store.RawString(strings.TrimSuffix(d.location.String(), "/") + "/" + dir)
-	inner, err := newDest(ctx, location, store.Open)
+	inner, err := newDest(ctx, location, access.Open)
 	if err != nil {
 		return r, true, err
 	}

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
 )
 
 // Recovery tells what has been recovered at a destination, and what is stored there beside the results.
@@ -64,7 +65,7 @@ func IsPending(ctx context.Context, location store.Location) (bool, error) {
 
 // searchArea reports whether an item in the work area of a location matches.
 func searchArea(ctx context.Context, location store.Location, match func(*Dest, item) (bool, error)) (bool, error) {
-	d, err := newDest(ctx, location, store.Open)
+	d, err := newDest(ctx, location, access.Open)
 	if err != nil {
 		return false, ignoreHidden(err)
 	}
@@ -92,7 +93,7 @@ func ignoreHidden(err error) error {
 
 // attach opens a destination without fencing any job, and lists its work area. It returns nil if that is empty.
 func attach(ctx context.Context, location store.Location) (*Dest, []item, error) {
-	d, err := newDest(ctx, location, store.Open)
+	d, err := newDest(ctx, location, access.Open)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -341,7 +342,7 @@ func (t *txn) readState(ctx context.Context) error {
 
 // seizePeer is seize at another destination, which the caller must close. The record is trusted only for its path.
 func seizePeer(ctx context.Context, p peer, given []string) (*txn, error) {
-	location, err := store.LocateRecorded(ctx, p.Location, given)
+	location, err := access.LocateRecorded(ctx, p.Location, given)
 	if err != nil {
 		return nil, ignoreMissing(err)
 	}

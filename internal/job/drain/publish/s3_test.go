@@ -25,6 +25,8 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/s3client"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
+	"github.com/benchfs/benchfs/internal/job/store/s3"
 	"github.com/benchfs/benchfs/test/support/s3server"
 	"github.com/benchfs/benchfs/test/support/tier"
 )
@@ -121,13 +123,13 @@ func (p *proxy) check(r *http.Request, key string) error {
 }
 
 func (s *site) connect() {
-	location, err := store.Locate(s.t.Context(), fmt.Sprintf("s3://%s/%d", s3server.Bucket, rand.Uint64()))
+	location, err := access.Locate(s.t.Context(), fmt.Sprintf("s3://%s/%d", s3server.Bucket, rand.Uint64()))
 	must(s.t, err)
-	opened, err := store.Open(location)
+	opened, err := access.Open(location)
 	must(s.t, err)
 
 	s.location = location
-	s.bucket = opened.(*store.Bucket)
+	s.bucket = opened.(*s3.Bucket)
 }
 
 func (s *site) readObjects(m model) {
@@ -220,7 +222,7 @@ func TestS3Campaign(t *testing.T) {
 	startS3(t)
 
 	seeds := readCount(t, "BENCHFS_TEST_PUBLISH_SEEDS", 0, 2)
-	runCampaign(t, []kind{s3}, seeds, readCount(t, "BENCHFS_TEST_PUBLISH_POINTS", 0, 20))
+	runCampaign(t, []kind{inS3}, seeds, readCount(t, "BENCHFS_TEST_PUBLISH_POINTS", 0, 20))
 }
 
 func TestS3(t *testing.T) {
@@ -229,32 +231,32 @@ func TestS3(t *testing.T) {
 
 	t.Run("generated", func(t *testing.T) {
 		random := rand.New(rand.NewPCG(tier.Seed(t), 0))
-		states := generate(random.Uint64(), s3, 4)
-		crashRecovery(&trial{T: t, site: newSite(t, s3), states: states, keep: "set", random: random, point: 8})
+		states := generate(random.Uint64(), inS3, 4)
+		crashRecovery(&trial{T: t, site: newSite(t, inS3), states: states, keep: "set", random: random, point: 8})
 	})
 	t.Run("large", testLargeObjects)
 	t.Run("markers", testRefusedMarkers)
 	t.Run("limited", testLimitedServer)
 	t.Run("late error", testLateErrorOfCopy)
 	t.Run("survivors", testSurvivorsOfLiveJob)
-	t.Run("lock files", func(t *testing.T) { testLockFiles(t, s3) })
+	t.Run("lock files", func(t *testing.T) { testLockFiles(t, inS3) })
 	t.Run("copied area", func(t *testing.T) {
-		s := newSite(t, s3)
+		s := newSite(t, inS3)
 		must(t, s.write(".benchfs/tx.job.1.2/record", "x", false))
 		_, err := s.openAs(&actor{}, Options{})
 		expectError(t, err, errCopiedArea)
 	})
-	t.Run("nested", func(t *testing.T) { testNested(t, s3) })
-	t.Run("undo", func(t *testing.T) { testUndoConflicts(t, s3) })
-	t.Run("appends", func(t *testing.T) { testAppendsAreNotKept(t, s3) })
-	t.Run("room", func(t *testing.T) { testSurvivorsGiveWay(t, s3) })
-	t.Run("merge", func(t *testing.T) { testMerge(t, s3) })
-	t.Run("array", func(t *testing.T) { testJobArray(t, s3) })
+	t.Run("nested", func(t *testing.T) { testNested(t, inS3) })
+	t.Run("undo", func(t *testing.T) { testUndoConflicts(t, inS3) })
+	t.Run("appends", func(t *testing.T) { testAppendsAreNotKept(t, inS3) })
+	t.Run("room", func(t *testing.T) { testSurvivorsGiveWay(t, inS3) })
+	t.Run("merge", func(t *testing.T) { testMerge(t, inS3) })
+	t.Run("array", func(t *testing.T) { testJobArray(t, inS3) })
 }
 
 // Two large objects swap their names and a third grows, and the uploads are aborted before the recovery.
 func testLargeObjects(t *testing.T) {
-	s := newSite(t, s3)
+	s := newSite(t, inS3)
 	before := parseModel("a=1 b=2 c=3")
 	for _, name := range []string{"a", "b", "c"} {
 		n := before[name]
@@ -297,7 +299,7 @@ func testLargeObjects(t *testing.T) {
 }
 
 func testLateErrorOfCopy(t *testing.T) {
-	s := newSite(t, s3)
+	s := newSite(t, inS3)
 	j := s.drain("job")
 
 	failed := false
@@ -315,7 +317,7 @@ func testLateErrorOfCopy(t *testing.T) {
 
 // A user runs a recovery during the last round, whose commit then discards the staged files.
 func testSurvivorsOfLiveJob(t *testing.T) {
-	s := newSite(t, s3)
+	s := newSite(t, inS3)
 	j := s.drain("job")
 	tx := j.diff(parseModel("a=1"), nil)
 	must(t, j.Announce(j.ctx, tx.Files, tx.Dirs))
@@ -332,7 +334,7 @@ func testSurvivorsOfLiveJob(t *testing.T) {
 
 // The server has no conditional requests, and the credentials cannot delete.
 func testLimitedServer(t *testing.T) {
-	s := newSite(t, s3)
+	s := newSite(t, inS3)
 	a := &actor{hook: func(op operation) error {
 		switch {
 		case op.call == http.MethodDelete:

@@ -19,6 +19,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/s3"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/test/support/sandbox"
 )
@@ -49,7 +50,7 @@ const (
 	network  kind = "network"  // no flags for rename, no fallocate, and mtimes in seconds
 	linkless kind = "linkless" // no hard links
 	projects kind = "projects" // EXDEV between the top and its subdirectories
-	s3       kind = "s3"
+	inS3     kind = "s3"
 )
 
 func (k kind) hasLinks() bool { return k != linkless && k != projects }
@@ -81,13 +82,13 @@ type site struct {
 	t        *testing.T
 	kind     kind
 	location store.Location
-	bucket   *store.Bucket
+	bucket   *s3.Bucket
 	lasting  []string // the names that must exist after each operation of any process
 }
 
 func newSite(t *testing.T, k kind) *site {
 	s := &site{t: t, kind: k}
-	if k == s3 {
+	if k == inS3 {
 		s.connect()
 		return s
 	}
@@ -106,7 +107,7 @@ func setMtime(name string, mtime posix.Time) error {
 
 // put stores a regular file.
 func (s *site) put(name string, n node) error {
-	if s.kind == s3 {
+	if s.kind == inS3 {
 		_, err := s.bucket.Put(s.t.Context(), store.Entry{Path: name, Mode: n.mode, Mtime: n.mtime}, n.data)
 		return err
 	}
@@ -118,7 +119,7 @@ func (s *site) put(name string, n node) error {
 // read returns all but the work area.
 func (s *site) read() model {
 	m := model{}
-	if s.kind == s3 {
+	if s.kind == inS3 {
 		s.readObjects(m)
 	} else {
 		s.walk(m, ".", true)
@@ -208,7 +209,7 @@ func (s *site) undo(id string) *job {
 func (s *site) expectNoArea() {
 	s.t.Helper()
 	var left []string
-	if s.kind == s3 {
+	if s.kind == inS3 {
 		entries, err := (&bucket{store: s.bucket}).listBelow(s.t.Context(), store.WorkDir+"/", 0)
 		must(s.t, err)
 		for _, e := range entries {
@@ -286,7 +287,7 @@ func crash(operation) error { return errCrashed }
 
 // bind returns the context with which an actor uses the site.
 func (s *site) bind(a *actor) context.Context {
-	if s.kind == s3 {
+	if s.kind == inS3 {
 		return bindRequests(s.t.Context(), a)
 	}
 
@@ -359,7 +360,7 @@ func (j *job) restore(state model) {
 	for name, n := range state {
 		switch {
 		case n.mode.IsDir():
-		case j.site.kind == s3:
+		case j.site.kind == inS3:
 			e, err := j.site.bucket.Stat(j.site.t.Context(), name)
 			must(j.site.t, err)
 			j.versions[name] = e.Version

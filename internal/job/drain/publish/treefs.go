@@ -15,13 +15,14 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
 	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // tree is a destination on a file system. This file has its system calls.
 type tree struct {
-	store     *store.Tree
+	store     *dir.Tree
 	top       *os.File
 	limits    store.Limits
 	uid       int // this user, as the file system shows it
@@ -38,7 +39,7 @@ type interceptor func(op operation, run func() error) error
 
 type interceptorKey struct{}
 
-func openTree(ctx context.Context, s *store.Tree) (*tree, error) {
+func openTree(ctx context.Context, s *dir.Tree) (*tree, error) {
 	top, err := s.Root().Open(".")
 	if err != nil {
 		return nil, err
@@ -285,7 +286,7 @@ func (tr *tree) syncFile(f *os.File) error {
 }
 
 func (tr *tree) syncOpenDir(f *os.File) error {
-	return tr.run(operation{call: "sync", path: f.Name()}, func() error { return store.SyncDir(f) })
+	return tr.run(operation{call: "sync", path: f.Name()}, func() error { return dir.SyncDir(f) })
 }
 
 func (tr *tree) syncDir(name string) error {

@@ -22,6 +22,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -188,7 +189,7 @@ func (e *Engine) listDrainRoots() (roots []string) {
 // openDestination opens what an earlier call has not.
 func (e *Engine) openDestination(ctx context.Context, o *output, successor bool) (err error) {
 	if o.dest == nil {
-		o.location, err = store.Locate(ctx, o.spec.External)
+		o.location, err = access.Locate(ctx, o.spec.External)
 		if err != nil {
 			return err
 		}

@@ -27,6 +27,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/test/campaigns/simulate"
@@ -227,7 +228,7 @@ func (f *fixture) checkState(dir, want string) {
 	if spec := f.parse("+" + dir + ":/check")[0]; spec.IsS3() && !path.IsAbs(dir) {
 		// Its stubs must not outlive this call, since the engine does not know them.
 		defer func() { f.must(f.job.RemoveAll(spec.Path)) }()
-		location, err := store.Locate(f.t.Context(), spec.External)
+		location, err := access.Locate(f.t.Context(), spec.External)
 		f.must(err)
 		_, err = stage.Restore(f.t.Context(), f.job, spec, location, stage.RestoreOptions{})
 		f.must(err)

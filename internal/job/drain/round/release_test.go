@@ -15,6 +15,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
 	"github.com/benchfs/benchfs/internal/volume/stub"
 	"github.com/benchfs/benchfs/test/support/s3server"
 	"github.com/benchfs/benchfs/test/support/tier"
@@ -61,7 +62,7 @@ func (f *fixture) checkStubs() (stashed int) {
 	for _, o := range f.engine.drains {
 		files, err := stub.List(ctx, f.engine.volume, o.source)
 		f.must(err)
-		dst, err := store.Open(o.location)
+		dst, err := access.Open(o.location)
 		f.must(err)
 		defer dst.Close()
 

@@ -8,6 +8,8 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
+	"github.com/benchfs/benchfs/internal/job/store/dir"
 )
 
 // visitFunc gets an entry of a destination, and reports whether it is a directory to enter. It is called concurrently.
@@ -15,7 +17,7 @@ type visitFunc func(store.Store, store.Entry) (enter bool, _ error)
 
 type walker struct {
 	store store.Store
-	owned *store.Tree // store, if its directories may be unlocked
+	owned *dir.Tree // store, if its directories may be unlocked
 	visit visitFunc
 	pool  filetree.Pool
 	group errgroup.Group
@@ -32,7 +34,7 @@ func (e listError) Unwrap() error { return e.error }
 // walkDestination visits what a destination has outside its work area. For a drain, that includes unreadable
 // directories. A stage-out shares its destination, and must not change modes that others may be changing too.
 func walkDestination(ctx context.Context, o *output, visit visitFunc) error {
-	dst, err := store.Open(o.location)
+	dst, err := access.Open(o.location)
 	if err != nil {
 		return err
 	}
@@ -40,7 +42,7 @@ func walkDestination(ctx context.Context, o *output, visit visitFunc) error {
 
 	w := &walker{store: dst, visit: visit, pool: filetree.NewPool(concurrentRequests)}
 	if o.spec.Drain {
-		w.owned, _ = dst.(*store.Tree)
+		w.owned, _ = dst.(*dir.Tree)
 	}
 	w.group.Go(func() error { return w.walkDir(ctx, ".") })
 	err = w.group.Wait()

@@ -1,4 +1,4 @@
-package store
+package dir
 
 import (
 	"cmp"
@@ -14,21 +14,14 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/store"
 )
 
-// ErrStaleCache means that a file system keeps showing old attributes, even to a caller that asks for current ones.
-// [Tree.Check] returns it only if all else works, along with the limits.
-var ErrStaleCache = errors.New("the file system shows outdated sizes from a cache that cannot be bypassed, so a " +
-	"job could resume from outdated files; mount it without that cache (sshfs: -o dir_cache=no), or use --stage-out")
-
-// checkMtime has an odd second and all nine digits, so that any rounding changes it.
-var checkMtime = time.Unix(1_000_000_001, 123_456_789)
-
-// Check implements [Store]. The tree must come from [Open] or [Create].
-func (t *Tree) Check(_ context.Context, dir string) (limits Limits, _ error) {
-	dir = path.Join(dir, newTempName(Entry{}))
+// Check implements [store.Store]. The tree must come from [Open] or [Create].
+func (t *Tree) Check(_ context.Context, dir string) (limits store.Limits, _ error) {
+	dir = path.Join(dir, store.NewTempName(store.Entry{}))
 	if err := t.Root().Mkdir(dir, 0o700); err != nil {
-		return 0, fmt.Errorf("cannot create files there: %w", dropPath(err))
+		return 0, fmt.Errorf("cannot create files there: %w", store.DropPath(err))
 	}
 	defer func() { _ = t.Root().RemoveAll(dir) }() // checkRenames reports a file system that cannot remove
 
@@ -40,10 +33,10 @@ func (t *Tree) Check(_ context.Context, dir string) (limits Limits, _ error) {
 
 	// The job waits for this, and each call can be a round trip to a server. So the checks run at once, each with
 	// names of its own.
-	checks := []func(name string) (Limits, error){
+	checks := []func(name string) (store.Limits, error){
 		checkRenames, checkWrites, checkAttrs, checkSymlinks, checkFIFOs, checkHardLinks,
 	}
-	found := make([]Limits, len(checks))
+	found := make([]store.Limits, len(checks))
 	errs := make([]error, len(checks))
 	var running sync.WaitGroup
 	for i, check := range checks {
@@ -66,7 +59,7 @@ func describeLack(action string, err error) error {
 	if errno, ok := errors.AsType[unix.Errno](err); ok {
 		err = errno // the path is a temporary one
 	}
-	if IsFull(err) {
+	if store.IsFull(err) {
 		return fmt.Errorf("cannot create files there: %w", err)
 	}
 	return fmt.Errorf("the file system cannot %s: %w; choose another, or give the s3:// address if this is a "+
@@ -75,15 +68,16 @@ func describeLack(action string, err error) error {
 
 // classifyFailure turns the failure of an optional call into a limit. An error such as EIO or ENOSPC stays an error, or
 // a passing fault would make the whole job leave things out.
-func classifyFailure(limit Limits, action string, err error) (Limits, error) {
-	if IgnoreUnsupported(err) == nil || IsDenied(err) || errors.Is(err, unix.EINVAL) || errors.Is(err, unix.EXDEV) {
+func classifyFailure(limit store.Limits, action string, err error) (store.Limits, error) {
+	if store.IgnoreUnsupported(err) == nil || store.IsDenied(err) ||
+		errors.Is(err, unix.EINVAL) || errors.Is(err, unix.EXDEV) {
 		return limit, nil
 	}
 	return 0, describeLack(action, err)
 }
 
 // checkRenames tries the calls by which files are published and transactions are handed over.
-func checkRenames(dir string) (Limits, error) {
+func checkRenames(dir string) (store.Limits, error) {
 	err := errors.Join(os.Mkdir(dir, 0o700), os.WriteFile(dir+"/a", nil, 0o600), os.WriteFile(dir+"-a", nil, 0o600))
 	if err != nil {
 		return 0, describeLack("create files", err)
@@ -104,7 +98,7 @@ func checkRenames(dir string) (Limits, error) {
 }
 
 // checkWrites tries the calls by which several nodes fill one file, and a drain patches one.
-func checkWrites(name string) (Limits, error) {
+func checkWrites(name string) (store.Limits, error) {
 	if err := os.WriteFile(name, []byte("abcd"), 0o600); err != nil {
 		return 0, describeLack("write a file", err)
 	}
@@ -121,82 +115,82 @@ func checkWrites(name string) (Limits, error) {
 
 	data, err := os.ReadFile(name)
 	if err == nil && string(data) != "aBc" {
-		err = ErrChecksum
+		err = store.ErrChecksum
 	}
 	return 0, describeLack(action, err)
 }
 
 // checkAttrs reads the attributes back, since many file systems report success for what they ignore.
-func checkAttrs(name string) (limits Limits, _ error) {
+func checkAttrs(name string) (limits store.Limits, _ error) {
 	const mode = 0o651
 	if err := os.WriteFile(name, nil, 0o600); err != nil {
 		return 0, describeLack("create files", err)
 	}
-	modeErr := IgnoreUnsupported(os.Chmod(name, mode))
-	timeErr := IgnoreUnsupported(os.Chtimes(name, checkMtime, checkMtime))
+	modeErr := store.IgnoreUnsupported(os.Chmod(name, mode))
+	timeErr := store.IgnoreUnsupported(os.Chtimes(name, store.CheckMtime, store.CheckMtime))
 	info, err := filetree.LstatFresh(name)
 	if err := errors.Join(modeErr, timeErr, err); err != nil {
 		return 0, describeLack("set the attributes of a file", err)
 	}
 
 	if info.Mode() != mode {
-		limits |= NoModes
+		limits |= store.NoModes
 	}
 	if !hasCheckMtime(info) {
-		return limits | NoMtimes, nil
+		return limits | store.NoMtimes, nil
 	}
-	if !info.ModTime().Equal(checkMtime) {
-		limits |= NoExactMtimes
+	if !info.ModTime().Equal(store.CheckMtime) {
+		limits |= store.NoExactMtimes
 	}
 
 	early := time.Unix(-2, 0)
 	_ = os.Chtimes(name, early, early) // a refusal shows below
 	if info, err := filetree.LstatFresh(name); err == nil && !info.ModTime().Equal(early) {
-		limits |= NoEarlyMtimes
+		limits |= store.NoEarlyMtimes
 	}
 	return limits, nil
 }
 
 // hasCheckMtime allows for the coarsest rounding in use, which is that of FAT.
 func hasCheckMtime(info fs.FileInfo) bool {
-	return info.ModTime().Sub(checkMtime).Abs() <= 2*time.Second
+	return info.ModTime().Sub(store.CheckMtime).Abs() <= 2*time.Second
 }
 
-func checkSymlinks(name string) (Limits, error) {
+func checkSymlinks(name string) (store.Limits, error) {
 	if err := os.Symlink("missing", name); err != nil {
-		return classifyFailure(NoSymlinks, "create a symbolic link", err)
+		return classifyFailure(store.NoSymlinks, "create a symbolic link", err)
 	}
 
 	// sshfs sets the time of the target instead, and so fails here.
-	_ = filetree.Local{}.Lchtimes(name, checkMtime, checkMtime)
+	_ = filetree.Local{}.Lchtimes(name, store.CheckMtime, store.CheckMtime)
 	info, err := filetree.LstatFresh(name)
 	if err != nil {
 		return 0, describeLack("find a new symbolic link", err)
 	}
 	if !hasCheckMtime(info) {
-		return NoSymlinkMtimes, nil
+		return store.NoSymlinkMtimes, nil
 	}
 	return 0, nil
 }
 
-func checkFIFOs(name string) (Limits, error) {
+func checkFIFOs(name string) (store.Limits, error) {
 	err := unix.Mkfifo(name, 0o600)
 	for err == unix.EINTR {
 		err = unix.Mkfifo(name, 0o600)
 	}
 	if err != nil {
-		return classifyFailure(NoFIFOs, "create a FIFO", err)
+		return classifyFailure(store.NoFIFOs, "create a FIFO", err)
 	}
 	return 0, nil
 }
 
-func checkHardLinks(name string) (limits Limits, _ error) {
+func checkHardLinks(name string) (limits store.Limits, _ error) {
 	link := name + "-link"
 	if err := os.WriteFile(name, nil, 0o600); err != nil {
 		return 0, describeLack("create files", err)
 	}
 	if err := os.Link(name, link); err != nil {
-		return classifyFailure(NoHardLinks, "create a hard link", err)
+		return classifyFailure(store.NoHardLinks, "create a hard link", err)
 	}
 
 	// To a client that caches by path, a change through the other name is like one by another host.
@@ -209,10 +203,10 @@ func checkHardLinks(name string) (limits Limits, _ error) {
 	}
 
 	if !os.SameFile(first, second) {
-		limits = NoHardLinks
+		limits = store.NoHardLinks
 	}
 	if second.Size() != 1 {
-		return limits, ErrStaleCache
+		return limits, store.ErrStaleCache
 	}
 	return limits, nil
 }

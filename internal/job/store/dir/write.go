@@ -1,4 +1,4 @@
-package store
+package dir
 
 import (
 	"cmp"
@@ -14,13 +14,14 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // MakeDir ensures that dir exists and that its owner can write to it, until [Tree.FinishDir] sets its mode. old is the
-// entry that was listed in its place, or nil. It returns [ErrNotDir] for anything else at that path, so a caller that
-// stops there never writes through a symlink.
-func (t *Tree) MakeDir(ctx context.Context, dir Entry, old *Entry) error {
+// entry that was listed in its place, or nil. It returns [store.ErrNotDir] for anything else at that path, so a caller
+// that stops there never writes through a symlink.
+func (t *Tree) MakeDir(ctx context.Context, dir store.Entry, old *store.Entry) error {
 	if old == nil {
 		err := t.fs.Mkdir(t.Join(dir.Path), dir.Mode.Perm()|0o700)
 		if !errors.Is(err, fs.ErrExist) {
@@ -36,16 +37,16 @@ func (t *Tree) MakeDir(ctx context.Context, dir Entry, old *Entry) error {
 	}
 
 	if !old.Mode.IsDir() {
-		return ErrNotDir
+		return store.ErrNotDir
 	}
 	if old.Mode&0o700 == 0o700 {
 		return nil
 	}
-	return IgnoreUnsupported(t.fs.Chmod(t.Join(dir.Path), old.Mode|0o700))
+	return store.IgnoreUnsupported(t.fs.Chmod(t.Join(dir.Path), old.Mode|0o700))
 }
 
 // FinishDir sets the mode and mtime of a directory, unless it is implied, and makes its entries durable.
-func (t *Tree) FinishDir(dir Entry) error {
+func (t *Tree) FinishDir(dir store.Entry) error {
 	// It is opened first, since its new mode may not allow that.
 	f, err := t.open(t.Join(dir.Path), os.O_RDONLY|syscall.O_DIRECTORY)
 	if err != nil {
@@ -54,21 +55,21 @@ func (t *Tree) FinishDir(dir Entry) error {
 	defer f.Close()
 
 	if !dir.Implied {
-		if err := IgnoreUnsupported(f.SetAttrs(dir.SafeMode(), dir.Mtime)); err != nil {
+		if err := store.IgnoreUnsupported(f.SetAttrs(dir.SafeMode(), dir.Mtime)); err != nil {
 			return err
 		}
 	}
 	return SyncDir(f)
 }
 
-// NewTemp implements [Store]. The result is a path in the tree's file system, in the directory of e.
-func (t *Tree) NewTemp(e Entry) string {
+// NewTemp implements [store.Store]. The result is a path in the tree's file system, in the directory of e.
+func (t *Tree) NewTemp(e store.Entry) string {
 	dir, _ := path.Split(t.Join(e.Path))
-	return dir + newTempName(e)
+	return dir + store.NewTempName(e)
 }
 
-// CopyFile implements [Store].
-func (t *Tree) CopyFile(ctx context.Context, src Source, p Piece) (Receipt, error) {
+// CopyFile implements [store.Store].
+func (t *Tree) CopyFile(ctx context.Context, src store.Source, p store.Piece) (store.Receipt, error) {
 	if p.Reuse {
 		if r := t.reuseFile(ctx, src, p); r.Skipped {
 			return r, nil
@@ -77,16 +78,16 @@ func (t *Tree) CopyFile(ctx context.Context, src Source, p Piece) (Receipt, erro
 
 	e := &p.File
 	out := t.newOutput(*e, string(p.Temp))
-	defer out.release()
+	defer out.Release()
 
 	// The file is created only with its first segment. An object's type is not known until its download has started,
 	// and a source that cannot be opened must not truncate a destination that is overwritten in place.
 	var target string
-	sum := newChecksum(t.options.FromS3)
+	sum := store.NewChecksum(t.options.FromS3)
 	err := src.Read(ctx, e, p.Span, func(off int64, segment []byte) error {
 		if e.IsSymlink() {
 			target = string(segment)
-			return sum.add(off, segment)
+			return sum.Add(off, segment)
 		}
 		if err := out.create(ctx); err != nil {
 			return err
@@ -94,51 +95,51 @@ func (t *Tree) CopyFile(ctx context.Context, src Source, p Piece) (Receipt, erro
 		return out.writeSegment(off, segment, e.Sparse, sum)
 	})
 	if err != nil {
-		return Receipt{}, err
+		return store.Receipt{}, err
 	}
 
-	r := Receipt{Sum: sum.String(), Unverified: t.options.FromS3 && !e.ETagIsMD5}
+	r := store.Receipt{Sum: sum.String(), Unverified: t.options.FromS3 && !e.ETagIsMD5}
 	if t.options.FromS3 && e.ETagIsMD5 && r.Sum != e.Version {
-		return Receipt{}, ErrChecksum
+		return store.Receipt{}, store.ErrChecksum
 	}
 
 	if e.IsSymlink() {
 		return r, out.commitSymlink(ctx, *e, target)
 	}
 	if err := out.create(ctx); err != nil { // it may have had no segment
-		return Receipt{}, err
+		return store.Receipt{}, err
 	}
 	return r, out.commit(ctx, *e, sum)
 }
 
 // reuseFile sets Skipped if the destination equals the source. It leaves errors to the copy that follows.
-func (t *Tree) reuseFile(ctx context.Context, src Source, p Piece) Receipt {
+func (t *Tree) reuseFile(ctx context.Context, src store.Source, p store.Piece) store.Receipt {
 	have, err := t.SumFile(ctx, t.Join(p.File.Path), p.Span)
 	if err != nil {
-		return Receipt{}
+		return store.Receipt{}
 	}
 
 	// A checksum that is already known holds only for the listed version. The check also reveals the type of an
 	// object, and a file that happens to hold the target of a symlink is no copy of it.
 	if src.CheckUnchanged(ctx, &p.File) != nil || p.File.IsSymlink() {
-		return Receipt{}
+		return store.Receipt{}
 	}
 
 	want := p.Sum
 	if p.File.ETagIsMD5 {
 		want = p.File.Version
 	} else if want == "" {
-		want, err = Sum(ctx, src, p.File, p.Span, t.options.FromS3)
+		want, err = store.Sum(ctx, src, p.File, p.Span, t.options.FromS3)
 	}
 	if err != nil || have != want || !t.KeepFile(ctx, p.File) {
-		return Receipt{}
+		return store.Receipt{}
 	}
-	return Receipt{Sum: have, Skipped: true, Unverified: t.options.FromS3 && !p.File.ETagIsMD5}
+	return store.Receipt{Sum: have, Skipped: true, Unverified: t.options.FromS3 && !p.File.ETagIsMD5}
 }
 
-// SumFile is like [Sum] for what the storage holds of a file, whatever its version. It takes a path in the tree's file
-// system.
-func (t *Tree) SumFile(ctx context.Context, name string, s Span) (string, error) {
+// SumFile is like [store.Sum] for what the storage holds of a file, whatever its version. It takes a path in the tree's
+// file system.
+func (t *Tree) SumFile(ctx context.Context, name string, s store.Span) (string, error) {
 	f, err := t.open(name, os.O_RDONLY)
 	if err != nil {
 		return "", err
@@ -152,7 +153,7 @@ func (t *Tree) SumFile(ctx context.Context, name string, s Span) (string, error)
 	return sum.String(), nil
 }
 
-func (t *Tree) sumStored(ctx context.Context, f filetree.File, s Span) (*checksum, error) {
+func (t *Tree) sumStored(ctx context.Context, f filetree.File, s store.Span) (*store.Checksum, error) {
 	// Reading the page cache would prove nothing about the storage. The kernel drops only clean pages, so the sync
 	// comes first. The client library of BenchFS has no such cache.
 	if !t.options.Unverified {
@@ -164,31 +165,31 @@ func (t *Tree) sumStored(ctx context.Context, f filetree.File, s Span) (*checksu
 		}
 	}
 
-	sum := newChecksum(t.options.FromS3)
-	return sum, t.scan(ctx, f, s, !sum.isMD5, sum.add)
+	sum := store.NewChecksum(t.options.FromS3)
+	return sum, t.scan(ctx, f, s, !sum.IsMD5, sum.Add)
 }
 
 // checkStored makes f durable, and reads a range of it back.
-func (t *Tree) checkStored(ctx context.Context, f filetree.File, s Span, want *checksum) error {
+func (t *Tree) checkStored(ctx context.Context, f filetree.File, s store.Span, want *store.Checksum) error {
 	got, err := t.sumStored(ctx, f, s)
 	if err != nil {
 		return err
 	}
 	if got.String() != want.String() {
-		return ErrChecksum
+		return store.ErrChecksum
 	}
 	return nil
 }
 
-// KeepFile implements [Store].
-func (t *Tree) KeepFile(ctx context.Context, e Entry) bool {
+// KeepFile implements [store.Store].
+func (t *Tree) KeepFile(ctx context.Context, e store.Entry) bool {
 	old, err := t.Stat(ctx, e.Path)
 	switch {
 	case err != nil || !old.Mode.IsRegular() || old.Size != e.Size:
 		return false
 	case old.Mode == e.SafeMode() && old.Mtime == e.Mtime:
 		return true
-	case !old.isPrivate(): // another link may be outside the destination, and must keep its attributes
+	case !old.IsPrivate(): // another link may be outside the destination, and must keep its attributes
 		return false
 	}
 
@@ -197,14 +198,14 @@ func (t *Tree) KeepFile(ctx context.Context, e Entry) bool {
 		return false
 	}
 	defer f.Close()
-	return IgnoreUnsupported(f.SetAttrs(e.SafeMode(), e.Mtime)) == nil
+	return store.IgnoreUnsupported(f.SetAttrs(e.SafeMode(), e.Mtime)) == nil
 }
 
-// Begin implements [Store]. leftover is a path in the tree's file system.
-func (t *Tree) Begin(ctx context.Context, e Entry, resume bool, leftover string) (u Upload, err error) {
+// Begin implements [store.Store]. leftover is a path in the tree's file system.
+func (t *Tree) Begin(ctx context.Context, e store.Entry, resume bool, leftover string) (u store.Upload, err error) {
 	out := t.newOutput(e, t.NewTemp(e))
 	if t.options.Overwrite {
-		return Upload{out: out}, out.create(ctx)
+		return store.Upload{Output: out}, out.create(ctx)
 	}
 
 	// The leftover gets a new name, so that a copy that is still using it fails instead of publishing it. If that copy
@@ -227,7 +228,7 @@ func (t *Tree) Begin(ctx context.Context, e Entry, resume bool, leftover string)
 	}
 	err = out.file.Truncate(e.Size)
 	if t.options.Unverified {
-		u.out = out
+		u.Output = out
 		return u, err
 	}
 
@@ -235,16 +236,16 @@ func (t *Tree) Begin(ctx context.Context, e Entry, resume bool, leftover string)
 	return u, errors.Join(err, out.file.Close())
 }
 
-// CopyRange implements [Store].
-func (t *Tree) CopyRange(ctx context.Context, src Source, p Piece) (Receipt, error) {
-	if p.out != nil {
-		return t.fillRange(ctx, src, p, p.out)
+// CopyRange implements [store.Store].
+func (t *Tree) CopyRange(ctx context.Context, src store.Source, p store.Piece) (store.Receipt, error) {
+	if out, ok := p.Output.(*output); ok {
+		return t.fillRange(ctx, src, p, out)
 	}
 
 	// The file is not created here, so a late task cannot bring back one that has been discarded.
 	f, err := t.open(string(p.Temp), os.O_RDWR)
 	if err != nil {
-		return Receipt{}, err
+		return store.Receipt{}, err
 	}
 	r, err := t.fillRange(ctx, src, p, &output{tree: t, file: f})
 	closeErr := f.Close()
@@ -254,52 +255,52 @@ func (t *Tree) CopyRange(ctx context.Context, src Source, p Piece) (Receipt, err
 
 	// A client of MooseFS reports the time of its last write in the background, even after a sync and a close. That
 	// would replace the mtime that Commit sets from another host. Setting the time here cancels the report.
-	return r, IgnoreUnsupported(t.fs.Lchtimes(string(p.Temp), time.Now(), p.File.Mtime.Time()))
+	return r, store.IgnoreUnsupported(t.fs.Lchtimes(string(p.Temp), time.Now(), p.File.Mtime.Time()))
 }
 
-func (t *Tree) fillRange(ctx context.Context, src Source, p Piece, out *output) (Receipt, error) {
+func (t *Tree) fillRange(ctx context.Context, src store.Source, p store.Piece, out *output) (store.Receipt, error) {
 	// Without a known sum, comparing with an object would download it twice if it differs.
 	if p.Reuse && (p.Sum != "" || !t.options.FromS3) {
 		have, err := t.sumStored(ctx, out.file, p.Span)
-		if err == nil && have.hasData && p.Sum == "" {
-			p.Sum, err = Sum(ctx, src, p.File, p.Span, t.options.FromS3)
+		if err == nil && have.HasData && p.Sum == "" {
+			p.Sum, err = store.Sum(ctx, src, p.File, p.Span, t.options.FromS3)
 		}
 		if err == nil && have.String() == p.Sum {
-			return Receipt{Sum: p.Sum, Skipped: true}, nil
+			return store.Receipt{Sum: p.Sum, Skipped: true}, nil
 		}
 
 		// Wrong data must be overwritten even where the source has holes.
-		if err != nil || have.hasData {
+		if err != nil || have.HasData {
 			p.File.Sparse = false
 		}
 	}
 	if p.ReuseOnly {
-		return Receipt{}, nil
+		return store.Receipt{}, nil
 	}
 
-	sum := newChecksum(t.options.FromS3)
+	sum := store.NewChecksum(t.options.FromS3)
 	err := src.Read(ctx, &p.File, p.Span, func(off int64, segment []byte) error {
 		return out.writeSegment(off, segment, p.File.Sparse, sum)
 	})
 	if err != nil {
-		return Receipt{}, err
+		return store.Receipt{}, err
 	}
 
-	r := Receipt{Sum: sum.String()}
-	if isHole := p.File.Sparse && !sum.hasData; isHole || t.options.Unverified {
+	r := store.Receipt{Sum: sum.String()}
+	if isHole := p.File.Sparse && !sum.HasData; isHole || t.options.Unverified {
 		return r, nil
 	}
 	return r, t.checkStored(ctx, out.file, p.Span, sum)
 }
 
-// Commit implements [Store].
-func (t *Tree) Commit(ctx context.Context, e Entry, u Upload, _ []Receipt) (err error) {
-	if u.out != nil {
-		return u.out.commit(ctx, e, nil)
+// Commit implements [store.Store].
+func (t *Tree) Commit(ctx context.Context, e store.Entry, u store.Upload, _ []store.Receipt) (err error) {
+	if out, ok := u.Output.(*output); ok {
+		return out.commit(ctx, e, nil)
 	}
 
 	out := t.newOutput(e, u.Temp)
-	defer out.release()
+	defer out.Release()
 	out.file, err = t.open(u.Temp, os.O_RDONLY)
 	if err != nil {
 		return err
@@ -309,8 +310,8 @@ func (t *Tree) Commit(ctx context.Context, e Entry, u Upload, _ []Receipt) (err 
 	return out.commit(ctx, e, nil)
 }
 
-// Discard implements [Store]. temp is a path in the tree's file system.
-func (t *Tree) Discard(_ Entry, temp string) {
+// Discard implements [store.Store]. temp is a path in the tree's file system.
+func (t *Tree) Discard(_ store.Entry, temp string) {
 	if temp == "" {
 		return
 	}
@@ -327,9 +328,9 @@ func (t *Tree) Discard(_ Entry, temp string) {
 
 // Link makes name a hard link to target. It atomically replaces any other file of that name.
 func (t *Tree) Link(ctx context.Context, target, name string) error {
-	e := Entry{Path: name}
+	e := store.Entry{Path: name}
 	out := t.newOutput(e, t.NewTemp(e))
-	defer out.release()
+	defer out.Release()
 
 	err := out.createName(func(name string) error { return t.fs.Link(t.Join(target), name) })
 	if err != nil {
@@ -346,9 +347,9 @@ func (t *Tree) Link(ctx context.Context, target, name string) error {
 
 // WriteFile creates or replaces a file with the contents that fill writes, which are not read back.
 func (t *Tree) WriteFile(ctx context.Context, name string, mode fs.FileMode, fill func(filetree.File) error) error {
-	e := Entry{Path: name, Mode: mode}
+	e := store.Entry{Path: name, Mode: mode}
 	out := t.newOutput(e, t.NewTemp(e))
-	defer out.release()
+	defer out.Release()
 
 	if err := out.create(ctx); err != nil {
 		return err

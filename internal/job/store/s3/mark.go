@@ -1,4 +1,4 @@
-package store
+package s3
 
 import (
 	"context"
@@ -11,6 +11,7 @@ import (
 	"github.com/minio/minio-go/v7"
 
 	"github.com/benchfs/benchfs/internal/base/s3client"
+	"github.com/benchfs/benchfs/internal/job/store"
 )
 
 // mark is what the marker of a directory says about the objects in it: which of them BenchFS may have written. Only
@@ -52,7 +53,7 @@ const markMargin = time.Hour
 func (b *Bucket) MarkDir(ctx context.Context, dir string, start time.Time) error {
 	key := b.DirKey(dir)
 	old, err := b.head(ctx, key)
-	if err != nil && !IsMissing(err) {
+	if err != nil && !store.IsMissing(err) {
 		return err
 	}
 
@@ -69,9 +70,9 @@ func (b *Bucket) MarkDir(ctx context.Context, dir string, start time.Time) error
 	options.UserMetadata[topKey] = b.identifyTop(b.prefix)
 
 	// Another job may be storing the directory's attributes right now, which must stay.
-	if IsMissing(err) {
+	if store.IsMissing(err) {
 		_, err := b.putKey(s3client.WithHeader(ctx, "If-None-Match", "*"), key, newPayload(nil), options)
-		switch findStatus(err) {
+		switch store.FindStatus(err) {
 		case http.StatusPreconditionFailed, http.StatusConflict:
 			return nil
 		case http.StatusNotImplemented, http.StatusBadRequest, http.StatusNotFound: // the server has no conditions

@@ -1,4 +1,4 @@
-package store
+package dir
 
 import (
 	"cmp"
@@ -16,30 +16,41 @@ import (
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/store"
 )
 
-// Tree is a [Store] in a local file system or in BenchFS.
+// Tree is a [store.Store] in a local file system or in BenchFS.
 type Tree struct {
 	fs      fileSystem
 	top     string // path in fs of the entry "."
-	options Options
+	options store.Options
 
 	unlocking sync.Mutex // serializes appends to the unlock log
 }
 
 // NewTree returns the store whose top is a directory or file of fsys. It need not be closed. A call that waits for a
 // cluster ends with the context to which fsys is bound.
-func NewTree(fsys filetree.FS, top string, o Options) *Tree {
+func NewTree(fsys filetree.FS, top string, o store.Options) *Tree {
 	return &Tree{fs: fsys, top: top, options: o}
 }
 
-// Root returns the directory of a tree that was opened from a [Location], or else nil. The tree owns it.
+// OpenTree returns the directory at l, outside of which it writes nothing. The caller must close it.
+func OpenTree(l store.Location, options store.Options) (*Tree, error) {
+	// With the final dot, opening a FIFO fails instead of waiting for a writer.
+	root, err := os.OpenRoot(l.String() + "/.")
+	if err != nil {
+		return nil, store.DropPath(err)
+	}
+	return &Tree{fs: confinedFS{root}, top: ".", options: options}, nil
+}
+
+// Root returns the directory of a tree that was opened from a [store.Location], or else nil. The tree owns it.
 func (t *Tree) Root() *os.Root {
 	confined, _ := t.fs.(confinedFS)
 	return confined.Root
 }
 
-// Close implements [Store].
+// Close implements [store.Store].
 func (t *Tree) Close() {
 	if root := t.Root(); root != nil {
 		_ = root.Close() // nothing was written through it
@@ -51,7 +62,7 @@ func (t *Tree) Join(name string) string {
 	if name == "." {
 		return t.top
 	}
-	return filetree.Join(t.top, t.options.toStored(name))
+	return filetree.Join(t.top, t.options.ToStored(name))
 }
 
 // open takes a result of Join. A new file is private until it gets its attributes.
@@ -79,9 +90,9 @@ func (t *Tree) refreshAttrs(name string) {
 	filetree.RefreshAttrs(unix.AT_FDCWD, name)
 }
 
-// newEntry applies the options to the result of [NewEntry].
-func (t *Tree) newEntry(name string, info fs.FileInfo) Entry {
-	e := NewEntry(name, info)
+// newEntry applies the options to the result of [store.NewEntry].
+func (t *Tree) newEntry(name string, info fs.FileInfo) store.Entry {
+	e := store.NewEntry(name, info)
 
 	if t.isDestination() {
 		e.Version = e.StableVersion()
@@ -101,26 +112,26 @@ func (t *Tree) newEntry(name string, info fs.FileInfo) Entry {
 	return e
 }
 
-// Identify implements [Store]. It goes by the ctime, which no copy of the directory can have preserved.
-func (t *Tree) Identify(ctx context.Context) (Proof, error) {
+// Identify implements [store.Store]. It goes by the ctime, which no copy of the directory can have preserved.
+func (t *Tree) Identify(ctx context.Context) (store.Proof, error) {
 	e, err := t.Stat(ctx, cmp.Or(t.options.Only, "."))
-	return Proof{Path: RawString(e.Path), Ctime: e.Inode.Ctime}, err
+	return store.Proof{Path: store.RawString(e.Path), Ctime: e.Inode.Ctime}, err
 }
 
-// PlaceProof implements [Store].
-func (t *Tree) PlaceProof(dir string) (Proof, func(), error) {
-	name := path.Join(dir, newTempName(Entry{}))
+// PlaceProof implements [store.Store].
+func (t *Tree) PlaceProof(dir string) (store.Proof, func(), error) {
+	name := path.Join(dir, store.NewTempName(store.Entry{}))
 	f, err := t.open(t.Join(name), createFlags)
 	if err != nil {
-		return Proof{}, nil, err
+		return store.Proof{}, nil, err
 	}
 	_ = f.Close() // nothing was written
 
-	return Proof{Path: RawString(name)}, func() { t.Discard(Entry{}, t.Join(name)) }, nil
+	return store.Proof{Path: store.RawString(name)}, func() { t.Discard(store.Entry{}, t.Join(name)) }, nil
 }
 
-// Probe implements [Store].
-func (t *Tree) Probe(ctx context.Context, p Proof) error {
+// Probe implements [store.Store].
+func (t *Tree) Probe(ctx context.Context, p store.Proof) error {
 	e, err := t.Stat(ctx, string(p.Path))
 	differs := err == nil && p.Ctime != 0 && e.Inode.Ctime != p.Ctime
 	if differs || errors.Is(err, fs.ErrNotExist) {
@@ -129,16 +140,16 @@ func (t *Tree) Probe(ctx context.Context, p Proof) error {
 	return err
 }
 
-// List implements [Store].
-func (t *Tree) List(ctx context.Context, dir string, visit func([]Entry)) error {
+// List implements [store.Store].
+func (t *Tree) List(ctx context.Context, dir string, visit func([]store.Entry)) error {
 	if t.options.Only != "" {
-		return listOnly(ctx, t, t.options.Only, visit)
+		return store.ListOnly(ctx, t, t.options.Only, visit)
 	}
 
 	return t.ListInfos(ctx, dir, func(infos []fs.FileInfo) {
-		page := make([]Entry, 0, len(infos))
+		page := make([]store.Entry, 0, len(infos))
 		for _, info := range infos {
-			if name, visible := t.options.toListed(path.Join(t.options.toStored(dir), info.Name())); visible {
+			if name, visible := t.options.ToListed(path.Join(t.options.ToStored(dir), info.Name())); visible {
 				page = append(page, t.newEntry(name, info))
 			}
 		}
@@ -172,8 +183,8 @@ func (t *Tree) ListInfos(ctx context.Context, dir string, visit func([]fs.FileIn
 	return ctx.Err()
 }
 
-// Stat implements [Store].
-func (t *Tree) Stat(_ context.Context, name string) (Entry, error) {
+// Stat implements [store.Store].
+func (t *Tree) Stat(_ context.Context, name string) (store.Entry, error) {
 	stat := t.fs.Lstat
 	if name == "." && !t.options.LinkTop {
 		stat = t.fs.Stat
@@ -182,19 +193,32 @@ func (t *Tree) Stat(_ context.Context, name string) (Entry, error) {
 	t.refreshAttrs(t.Join(name))
 	info, err := stat(t.Join(name))
 	if err != nil {
-		return Entry{}, err
+		return store.Entry{}, err
 	}
 	return t.newEntry(name, info), nil
 }
 
-// StatDir implements [Store].
-func (t *Tree) StatDir(ctx context.Context, name string) (Entry, error) { return t.Stat(ctx, name) }
+// StatDir implements [store.Store].
+func (t *Tree) StatDir(ctx context.Context, name string) (store.Entry, error) {
+	return t.Stat(ctx, name)
+}
 
-// CheckUnchanged implements [Source]. A directory changes when it gains or loses an entry.
-func (t *Tree) CheckUnchanged(ctx context.Context, e *Entry) error { return checkUnchanged(ctx, t, e) }
+// CheckUnchanged implements [store.Source]. A directory changes when it gains or loses an entry.
+func (t *Tree) CheckUnchanged(ctx context.Context, e *store.Entry) error {
+	now, err := t.Stat(ctx, e.Path)
+	if err != nil {
+		return err
+	}
+	if !hasBytesOf(now, e) {
+		return store.ErrChanged
+	}
 
-// Split implements [Source].
-func (t *Tree) Split(_ context.Context, e *Entry) ([]Span, error) {
+	// The entry was complete in the listing, and stays as it is. Since then, Unlock may have changed its mode.
+	return nil
+}
+
+// Split implements [store.Source].
+func (t *Tree) Split(_ context.Context, e *store.Entry) ([]store.Span, error) {
 	// The next step may truncate the destination in place, so an unreadable source must fail here.
 	if t.options.Unverified {
 		f, err := t.open(t.Join(e.Path), os.O_RDONLY)
@@ -209,12 +233,12 @@ func (t *Tree) Split(_ context.Context, e *Entry) ([]Span, error) {
 	} else if e.Sparse {
 		return t.splitSparse(*e)
 	}
-	return SplitEvenly(e.Size), nil
+	return store.SplitEvenly(e.Size), nil
 }
 
 // splitSparse joins adjacent ranges that have no data, since each range costs a task. They still cover the whole file,
 // so a wrong answer about holes loses nothing here.
-func (t *Tree) splitSparse(e Entry) (spans []Span, _ error) {
+func (t *Tree) splitSparse(e store.Entry) (spans []store.Span, _ error) {
 	f, err := t.open(t.Join(e.Path), os.O_RDONLY)
 	if err != nil {
 		return nil, err
@@ -222,7 +246,7 @@ func (t *Tree) splitSparse(e Entry) (spans []Span, _ error) {
 	defer f.Close()
 
 	var data int64 // the first offset with data, from the start of the last span on
-	for _, s := range SplitEvenly(e.Size) {
+	for _, s := range store.SplitEvenly(e.Size) {
 		if len(spans) > 0 && data >= s.Off+s.Len {
 			spans[len(spans)-1].Len += s.Len
 			continue
@@ -234,7 +258,7 @@ func (t *Tree) splitSparse(e Entry) (spans []Span, _ error) {
 }
 
 // refresh updates e, whose file may have changed while it was queued.
-func (t *Tree) refresh(f filetree.File, e *Entry) error {
+func (t *Tree) refresh(f filetree.File, e *store.Entry) error {
 	info, err := f.Stat()
 	if err != nil {
 		return err
@@ -248,8 +272,8 @@ func (t *Tree) refresh(f filetree.File, e *Entry) error {
 	return nil
 }
 
-// Read implements [Source].
-func (t *Tree) Read(ctx context.Context, e *Entry, s Span, visit SegmentFunc) error {
+// Read implements [store.Source].
+func (t *Tree) Read(ctx context.Context, e *store.Entry, s store.Span, visit store.SegmentFunc) error {
 	switch {
 	case e.IsSymlink():
 		return t.readSymlink(ctx, e, visit)
@@ -268,7 +292,7 @@ func (t *Tree) Read(ctx context.Context, e *Entry, s Span, visit SegmentFunc) er
 
 	// Where times are whole seconds, as in Lustre, a further write in the second of the listed one keeps the version.
 	// Ranges from before and after that write would all pass the check below.
-	if err := wait.PastSecond(ctx, e.findListedCtime().Time()); err != nil {
+	if err := wait.PastSecond(ctx, findListedCtime(e).Time()); err != nil {
 		return err
 	}
 
@@ -276,13 +300,13 @@ func (t *Tree) Read(ctx context.Context, e *Entry, s Span, visit SegmentFunc) er
 	// error, as when the file has shrunk, and so takes precedence.
 	readErr := t.scan(ctx, f, s, e.Sparse, visit)
 	info, err := f.Stat()
-	if err == nil && !t.newEntry(e.Path, info).hasBytesOf(e) {
-		return ErrChanged
+	if err == nil && !hasBytesOf(t.newEntry(e.Path, info), e) {
+		return store.ErrChanged
 	}
 	return cmp.Or(readErr, err)
 }
 
-func (t *Tree) readSymlink(ctx context.Context, e *Entry, visit SegmentFunc) error {
+func (t *Tree) readSymlink(ctx context.Context, e *store.Entry, visit store.SegmentFunc) error {
 	target, err := t.fs.Readlink(t.Join(e.Path))
 	if err != nil {
 		return err
@@ -296,7 +320,9 @@ func (t *Tree) readSymlink(ctx context.Context, e *Entry, visit SegmentFunc) err
 }
 
 // readLatest accepts a file that has changed since it was listed, as cp does.
-func (t *Tree) readLatest(ctx context.Context, f filetree.File, e *Entry, s Span, visit SegmentFunc) error {
+func (t *Tree) readLatest(
+	ctx context.Context, f filetree.File, e *store.Entry, s store.Span, visit store.SegmentFunc,
+) error {
 	now, err := f.Attr()
 	if err != nil {
 		return err
@@ -306,7 +332,7 @@ func (t *Tree) readLatest(ctx context.Context, f filetree.File, e *Entry, s Span
 	// its one descriptor never does.
 	replaced := now.Ino != e.Inode.Ino
 	if s.Len < e.Size && replaced {
-		return ErrChanged
+		return store.ErrChanged
 	}
 
 	if s.Len == e.Size && (replaced || now.Ctime > e.Inode.Ctime || now.Size > e.Size) {
@@ -327,16 +353,16 @@ func (t *Tree) openStream(ctx context.Context, name string, flag int) (filetree.
 }
 
 // readStream passes a file to visit until EOF.
-func (t *Tree) readStream(ctx context.Context, e *Entry, visit SegmentFunc) error {
+func (t *Tree) readStream(ctx context.Context, e *store.Entry, visit store.SegmentFunc) error {
 	f, err := t.openStream(ctx, t.Join(e.Path), os.O_RDONLY)
 	if err != nil {
 		return err
 	}
 	defer f.Close()
 
-	buf := bufpool.Get(SegmentBytes)
+	buf := bufpool.Get(store.SegmentBytes)
 	defer buf.Release()
-	for off := int64(0); ctx.Err() == nil; off += SegmentBytes {
+	for off := int64(0); ctx.Err() == nil; off += store.SegmentBytes {
 		n, err := io.ReadFull(f, buf.B)
 		if err != nil && err != io.EOF && err != io.ErrUnexpectedEOF {
 			return err
@@ -345,23 +371,23 @@ func (t *Tree) readStream(ctx context.Context, e *Entry, visit SegmentFunc) erro
 		if t.options.OnStream != nil {
 			t.options.OnStream(int64(n))
 		}
-		if err := visit(off, buf.B[:n]); err != nil || n < SegmentBytes {
+		if err := visit(off, buf.B[:n]); err != nil || n < store.SegmentBytes {
 			return err
 		}
 	}
 	return ctx.Err()
 }
 
-func (t *Tree) scan(ctx context.Context, f filetree.File, s Span, skipHoles bool, visit SegmentFunc) error {
+func (t *Tree) scan(ctx context.Context, f filetree.File, s store.Span, skipHoles bool, visit store.SegmentFunc) error {
 	// In BenchFS each search takes requests, which only a long range repays.
 	_, isRemote := t.fs.(filetree.Remote)
 	var findData func(int64) int64
-	if skipHoles && (!isRemote || s.Len > RangeBytes) {
+	if skipHoles && (!isRemote || s.Len > store.RangeBytes) {
 		findData = func(off int64) int64 { return seekData(f, off) }
 	}
 
-	return Scan(ctx, f, s, findData, func(off int64, p []byte) error {
-		t.options.countStep()
+	return store.Scan(ctx, f, s, findData, func(off int64, p []byte) error {
+		t.options.CountStep()
 		return visit(off, p)
 	})
 }

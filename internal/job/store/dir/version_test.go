@@ -1,13 +1,15 @@
-package store
+package dir
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -25,16 +27,16 @@ func TestRangesDoNotMixWritesOfOneSecond(t *testing.T) {
 		write("aa")
 		time.AfterFunc(900*time.Millisecond, func() { write("bb") })
 
-		tree := NewTree(filetree.Local{}, dir, Options{})
+		tree := NewTree(filetree.Local{}, dir, store.Options{})
 		e, err := tree.Stat(t.Context(), "f")
 		if err != nil {
 			t.Fatal(err)
 		}
-		e.Version = formatVersion(e.Size, e.Mtime, posix.TimeOf(second))
+		e.Version = fmt.Sprintf("%d-%d-%d", e.Size, e.Mtime, posix.TimeOf(second))
 
 		var got []byte
 		for off := range e.Size {
-			err := tree.Read(t.Context(), &e, Span{Off: off, Len: 1}, func(_ int64, p []byte) error {
+			err := tree.Read(t.Context(), &e, store.Span{Off: off, Len: 1}, func(_ int64, p []byte) error {
 				got = append(got, p...)
 				return nil
 			})

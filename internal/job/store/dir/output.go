@@ -1,4 +1,4 @@
-package store
+package dir
 
 import (
 	"cmp"
@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/store"
 )
 
 const createFlags = os.O_RDWR | os.O_CREATE | os.O_EXCL
@@ -29,24 +30,24 @@ type output struct {
 	// These are paths in the tree's file system.
 	name    string // the final one
 	temp    string // empty if the file is written under its final name
-	garbage string // what release removes
+	garbage string // what Release removes
 
 	unlinked bool // it was opened with O_TMPFILE, so a killed process leaves nothing behind
 	device   bool // it is an existing pipe or device, which takes neither offsets nor attributes
 	durable  bool // it must be synced before it looks complete
 }
 
-// newOutput creates no file yet. The caller must call release.
-func (t *Tree) newOutput(e Entry, temp string) *output {
+// newOutput creates no file yet. The caller must call Release.
+func (t *Tree) newOutput(e store.Entry, temp string) *output {
 	return &output{tree: t, name: t.Join(e.Path), temp: temp, durable: !t.options.Overwrite}
 }
 
-// release closes the file and, unless it was committed, removes what create has added.
-func (o *output) release() {
+// Release closes the file and, unless it was committed, removes what create has added.
+func (o *output) Release() {
 	if o.file != nil {
 		_ = o.file.Close() // commit has closed it, or the copy has already failed
 	}
-	o.tree.Discard(Entry{}, o.garbage)
+	o.tree.Discard(store.Entry{}, o.garbage)
 }
 
 // create opens the file, unless it is open.
@@ -144,9 +145,9 @@ func (o *output) isReplaceable() bool {
 		return false
 	}
 
-	old := NewEntry("", info)
+	old := store.NewEntry("", info)
 	attrs, err := ReadXattrs(fsys, o.name)
-	return err == nil && len(attrs) == 0 && old.Mode.IsRegular() && old.isPrivate() && old.Inode.GID == os.Getegid()
+	return err == nil && len(attrs) == 0 && old.Mode.IsRegular() && old.IsPrivate() && old.Inode.GID == os.Getegid()
 }
 
 // minHoleBytes is the granularity of the holes in the copy of a sparse file. It is a compromise between the space saved
@@ -154,8 +155,8 @@ func (o *output) isReplaceable() bool {
 const minHoleBytes = 64 << 10
 
 // writeSegment writes p, and adds it to sum if it is to be verified.
-func (o *output) writeSegment(off int64, p []byte, sparse bool, sum *checksum) error {
-	if err := beforeWrite.Pass(); err != nil {
+func (o *output) writeSegment(off int64, p []byte, sparse bool, sum *store.Checksum) error {
+	if err := store.BeforeWrite.Pass(); err != nil {
 		return err
 	}
 	if o.device {
@@ -163,14 +164,14 @@ func (o *output) writeSegment(off int64, p []byte, sparse bool, sum *checksum) e
 		return err
 	}
 	if !o.tree.options.Unverified {
-		_ = sum.add(off, p)
+		_ = sum.Add(off, p)
 	}
 
 	// Each iteration writes one run of blocks with data, and skips the block of zeros that ends it.
 	for start := 0; start < len(p); {
 		end := start
 		for block := range slices.Chunk(p[start:], minHoleBytes) {
-			if sparse && isZero(block) {
+			if sparse && store.IsZero(block) {
 				break
 			}
 			end += len(block)
@@ -187,7 +188,7 @@ func (o *output) writeSegment(off int64, p []byte, sparse bool, sum *checksum) e
 }
 
 // commit completes and publishes the file. sum is nil if its ranges have been verified separately.
-func (o *output) commit(ctx context.Context, e Entry, sum *checksum) (err error) {
+func (o *output) commit(ctx context.Context, e store.Entry, sum *store.Checksum) (err error) {
 	if o.device {
 		return o.file.Close()
 	}
@@ -205,11 +206,11 @@ func (o *output) commit(ctx context.Context, e Entry, sum *checksum) (err error)
 			return err
 		}
 	}
-	if err := IgnoreUnsupported(o.file.SetAttrs(e.SafeMode(), e.Mtime)); err != nil {
+	if err := store.IgnoreUnsupported(o.file.SetAttrs(e.SafeMode(), e.Mtime)); err != nil {
 		return err
 	}
 	if sum != nil && !o.tree.options.Unverified {
-		err = o.tree.checkStored(ctx, o.file, Span{Len: e.Size}, sum)
+		err = o.tree.checkStored(ctx, o.file, store.Span{Len: e.Size}, sum)
 	} else if o.durable && !hasName {
 		err = o.file.Sync()
 	}
@@ -235,12 +236,12 @@ func (o *output) linkUnlinked(name string) error {
 	return unix.Linkat(unix.AT_FDCWD, from, unix.AT_FDCWD, name, unix.AT_SYMLINK_FOLLOW)
 }
 
-func (o *output) commitSymlink(ctx context.Context, e Entry, target string) error {
+func (o *output) commitSymlink(ctx context.Context, e store.Entry, target string) error {
 	fsys := o.tree.fs
 	if err := o.createName(func(name string) error { return fsys.Symlink(target, name) }); err != nil {
 		return err
 	}
-	if err := IgnoreUnsupported(fsys.Lchtimes(cmp.Or(o.temp, o.name), time.Now(), e.Mtime.Time())); err != nil {
+	if err := store.IgnoreUnsupported(fsys.Lchtimes(cmp.Or(o.temp, o.name), time.Now(), e.Mtime.Time())); err != nil {
 		return err
 	}
 	return o.publish(ctx, e)
@@ -263,7 +264,7 @@ func (o *output) createName(create func(name string) error) error {
 // rename gives the file its final name, unless it has that already.
 func (o *output) rename(ctx context.Context) error {
 	if o.temp != "" {
-		if err := checkMayPublish(ctx); err != nil {
+		if err := store.CheckMayPublish(ctx); err != nil {
 			return err
 		}
 		if err := o.tree.fs.Rename(o.temp, o.name); err != nil {
@@ -275,7 +276,7 @@ func (o *output) rename(ctx context.Context) error {
 	return nil
 }
 
-func (o *output) publish(ctx context.Context, e Entry) error {
+func (o *output) publish(ctx context.Context, e store.Entry) error {
 	if err := o.rename(ctx); err != nil {
 		return err
 	}

@@ -1,4 +1,4 @@
-package store
+package s3
 
 import (
 	"context"
@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/job/manifest"
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -54,17 +55,17 @@ func (b *Bucket) inspect(ctx context.Context, key string) (object, error) {
 	}
 	o := object{Key: key, ETag: info.ETag, Size: info.Size, Modified: info.LastModified}
 
-	name, _ := b.options.toListed(key[len(b.prefix):])
+	name, _ := b.options.ToListed(key[len(b.prefix):])
 	e := b.newEntry(name, o)
 	mediaType, _, _ := strings.Cut(info.ContentType, ";")
 	if o.Size <= 0 && slices.Contains(directoryTypes, mediaType) { // the response may lack a length
-		e.Mode = defaultDirMode
+		e.Mode = store.DefaultDirMode
 	}
 	decodeAttrs(&e, info.UserMetadata)
 
 	o.Attrs = &objectAttrs{IsOurs: hasAttrs(info.UserMetadata), Mode: e.Mode, Mtime: e.Mtime, LinkGroup: e.LinkGroup}
 	if e.IsSymlink() {
-		err = b.Read(ctx, &e, Span{Len: e.Size}, func(_ int64, target []byte) error {
+		err = b.Read(ctx, &e, store.Span{Len: e.Size}, func(_ int64, target []byte) error {
 			o.Attrs.Target = string(target)
 			return nil
 		})
@@ -73,12 +74,12 @@ func (b *Bucket) inspect(ctx context.Context, key string) (object, error) {
 }
 
 // newEntry returns all that is known about an object, which it does not take for another program's folder marker.
-func (b *Bucket) newEntry(name string, o object) Entry {
+func (b *Bucket) newEntry(name string, o object) store.Entry {
 	// Only a listing has fractions of a second, and it must agree with a download.
 	uploaded := posix.TimeOf(o.Modified.Truncate(time.Second))
-	e := Entry{Path: name, Mode: defaultFileMode, Size: o.Size, Mtime: uploaded, Version: o.ETag}
+	e := store.Entry{Path: name, Mode: store.DefaultFileMode, Size: o.Size, Mtime: uploaded, Version: o.ETag}
 	if o.isPrefix() {
-		e = NewImpliedDir(name)
+		e = store.NewImpliedDir(name)
 	}
 	if o.isSkipped {
 		e.Mode |= fs.ModeIrregular
@@ -95,7 +96,7 @@ func (b *Bucket) newEntry(name string, o object) Entry {
 	e.Target = a.Target
 	e.Unsafe = b.findUnsafe(e.Mode)
 	if e.IsSymlink() && (e.Target == "" || strings.Contains(e.Target, "\x00")) {
-		e.flaw = errBadTarget
+		e.Flaw = errBadTarget
 	}
 	return e
 }
@@ -113,7 +114,7 @@ type dirReader struct {
 }
 
 // read takes a batch from listBatches. After an error, another call continues with what is left.
-func (r *dirReader) read(ctx context.Context, batch []object) ([]Entry, error) {
+func (r *dirReader) read(ctx context.Context, batch []object) ([]store.Entry, error) {
 	options := &r.bucket.options
 	if !options.FolderMarkers && !options.Drained {
 		err := r.hideDeleted(ctx, batch)
@@ -171,7 +172,7 @@ func (r *dirReader) choose(ctx context.Context, batch []object) (marked, doubtfu
 		o := &batch[i]
 		name, visible := r.findName(o)
 		switch {
-		case !visible || !IsChild(r.dir, name): // a server might resolve ".." in a request
+		case !visible || !store.IsChild(r.dir, name): // a server might resolve ".." in a request
 		case o.isSkipped:
 		case o.isPrefix() && b.options.Drained: // a restore reads the marker when it enters the directory
 		case o.Size == 0 && prefixes[o.Key+"/"]: // it is a folder marker, whatever its headers say
@@ -194,7 +195,7 @@ func (r *dirReader) findName(o *object) (name string, visible bool) {
 	// The directory's own key is its marker. If it holds real data, it is listed with its final slash, so that the
 	// caller reports it as invalid instead of dropping it.
 	if o.isPrefix() && o.Key == b.dirPrefix(r.dir) {
-		name, visible = b.options.toListed(stored)
+		name, visible = b.options.ToListed(stored)
 		return name, visible && o.Size > maxMarkerBytes
 	}
 
@@ -202,7 +203,7 @@ func (r *dirReader) findName(o *object) (name string, visible bool) {
 	if o.Key == b.DirKey(".") && r.mark != nil && r.mark.isSet {
 		return "", false
 	}
-	return b.options.toListed(strings.TrimSuffix(stored, "/"))
+	return b.options.ToListed(strings.TrimSuffix(stored, "/"))
 }
 
 // examineAll calls examine concurrently for the objects whose attributes are unknown.
@@ -226,7 +227,7 @@ func (r *dirReader) examine(ctx context.Context, o *object) error {
 
 	now, err := r.bucket.inspect(ctx, o.Key)
 	if err == nil && !o.isPrefix() && now.ETag != o.ETag {
-		err = ErrChanged
+		err = store.ErrChanged
 	}
 	if err == nil {
 		o.Attrs = now.Attrs
@@ -246,8 +247,8 @@ func (r *dirReader) examine(ctx context.Context, o *object) error {
 }
 
 // convert returns an entry for each visible key. Several may have the same path.
-func (r *dirReader) convert(batch []object) []Entry {
-	entries := make([]Entry, 0, len(batch))
+func (r *dirReader) convert(batch []object) []store.Entry {
+	entries := make([]store.Entry, 0, len(batch))
 	for _, o := range batch {
 		name, visible := r.findName(&o)
 		if !visible || o.isDeleted {
@@ -260,7 +261,7 @@ func (r *dirReader) convert(batch []object) []Entry {
 		switch {
 		case mayBeMarker && o.Key == r.bucket.dirPrefix(r.dir)+hadoopSuffix: // it marks this very directory
 		case mayBeMarker && (isHadoop || o.Attrs != nil && o.Attrs.Mode.IsDir()):
-			entries = append(entries, NewImpliedDir(dir))
+			entries = append(entries, store.NewImpliedDir(dir))
 		default:
 			entries = append(entries, r.bucket.newEntry(name, o))
 		}
@@ -270,8 +271,8 @@ func (r *dirReader) convert(batch []object) []Entry {
 
 // resolveClashes leaves one valid entry for each path. With folderMarkers, an empty object gives way to a directory.
 // Any other hides it, so that finding a file takes only one request.
-func resolveClashes(entries []Entry, folderMarkers bool) []Entry {
-	dirs := map[string]Entry{}
+func resolveClashes(entries []store.Entry, folderMarkers bool) []store.Entry {
+	dirs := map[string]store.Entry{}
 	for _, e := range entries {
 		if other, exists := dirs[e.Path]; e.Mode.IsDir() && (!exists || other.Implied) {
 			dirs[e.Path] = e
@@ -285,7 +286,7 @@ func resolveClashes(entries []Entry, folderMarkers bool) []Entry {
 			continue
 		}
 		if clashes {
-			dir.flaw = errHiddenPrefix
+			dir.Flaw = errHiddenPrefix
 			dirs[e.Path] = dir
 		}
 		resolved = append(resolved, e)

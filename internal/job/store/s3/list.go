@@ -1,4 +1,4 @@
-package store
+package s3
 
 import (
 	"cmp"
@@ -15,6 +15,7 @@ import (
 	"github.com/minio/minio-go/v7/pkg/s3utils"
 
 	"github.com/benchfs/benchfs/internal/base/rclone"
+	"github.com/benchfs/benchfs/internal/job/store"
 )
 
 // Amazon's limits.
@@ -51,11 +52,11 @@ func (b *Bucket) findFirstKey(ctx context.Context, prefix string) (string, error
 	return "", ctx.Err()
 }
 
-// List implements [Store]. Without [Options.Drained], a file may look like a regular one with a default mode and the
-// time of its upload, until its download completes the entry.
-func (b *Bucket) List(ctx context.Context, dir string, visit func([]Entry)) error {
+// List implements [store.Store]. Without [store.Options.Drained], a file may look like a regular one with a default
+// mode and the time of its upload, until its download completes the entry.
+func (b *Bucket) List(ctx context.Context, dir string, visit func([]store.Entry)) error {
 	if b.options.Only != "" {
-		return listOnly(ctx, b, b.options.Only, visit)
+		return store.ListOnly(ctx, b, b.options.Only, visit)
 	}
 
 	r := dirReader{bucket: b, dir: dir, complete: b.options.Drained, searchesAbove: !b.options.Drained}
@@ -64,12 +65,14 @@ func (b *Bucket) List(ctx context.Context, dir string, visit func([]Entry)) erro
 
 // ListComplete is List for a caller that must show the entries before it downloads them. It calls visit about once for
 // each page, possibly without entries. After a failed request it continues at that page if retry returns true.
-func (b *Bucket) ListComplete(ctx context.Context, dir string, visit func([]Entry), retry func(error) bool) error {
+func (b *Bucket) ListComplete(
+	ctx context.Context, dir string, visit func([]store.Entry), retry func(error) bool,
+) error {
 	r := dirReader{bucket: b, dir: dir, complete: true, searchesAbove: true}
 	return r.list(ctx, visit, retry)
 }
 
-func (r *dirReader) list(ctx context.Context, visit func([]Entry), retry func(error) bool) error {
+func (r *dirReader) list(ctx context.Context, visit func([]store.Entry), retry func(error) bool) error {
 	isEmpty := true
 	err := r.bucket.listBatches(ctx, r.dir, retry, func(batch []object) error {
 		isEmpty = isEmpty && len(batch) == 0
@@ -127,7 +130,7 @@ func (b *Bucket) listBatches(
 				break
 			}
 			if !strings.HasPrefix(o.Key, options.Prefix) {
-				return fmt.Errorf("%w %q", errUnrelatedKey, o.Key)
+				return fmt.Errorf("%w %q", store.ErrUnrelatedKey, o.Key)
 			}
 			if o.Key == options.StartAfter { // a prefix appears again for the keys below it
 				continue
@@ -187,10 +190,10 @@ func splitBatch(prefix string, pending []object) (batch, rest []object) {
 }
 
 // Find returns the entry that [Bucket.ListComplete] has for a file or directory, with a few requests.
-func (b *Bucket) Find(ctx context.Context, name string) (Entry, error) {
+func (b *Bucket) Find(ctx context.Context, name string) (store.Entry, error) {
 	file, err := b.inspect(ctx, b.Key(name))
-	if err != nil && (!IsMissing(err) || b.options.Only != "") {
-		return Entry{}, err
+	if err != nil && (!store.IsMissing(err) || b.options.Only != "") {
+		return store.Entry{}, err
 	}
 	if b.options.Only != "" { // the user may lack the permission to list
 		return b.newEntry(name, file), nil
@@ -205,7 +208,7 @@ func (b *Bucket) Find(ctx context.Context, name string) (Entry, error) {
 	if err != nil || file.mayBeMarker() {
 		keys, hasMarker, err := b.findDirKeys(ctx, name)
 		if err != nil {
-			return Entry{}, err
+			return store.Entry{}, err
 		}
 		batch = append(batch, keys...)
 		mayBeOurs = mayBeOurs || hasMarker
@@ -216,20 +219,20 @@ func (b *Bucket) Find(ctx context.Context, name string) (Entry, error) {
 	if mayBeOurs {
 		r.mark, err = b.readMark(ctx, r.dir)
 		if err != nil {
-			return Entry{}, err
+			return store.Entry{}, err
 		}
 	}
 
 	entries, err := r.read(ctx, batch)
 	if err != nil {
-		return Entry{}, err
+		return store.Entry{}, err
 	}
 	for _, e := range entries {
-		if e.Path == name && e.flaw != errHiddenPrefix {
+		if e.Path == name && e.Flaw != errHiddenPrefix {
 			return e, nil
 		}
 	}
-	return Entry{}, fs.ErrNotExist
+	return store.Entry{}, fs.ErrNotExist
 }
 
 // findDirKeys returns the keys in a listing of the parent that may make name a directory, and whether NAME/ may exist
@@ -258,5 +261,5 @@ func (b *Bucket) findDirKeys(ctx context.Context, name string) (_ []object, hasM
 // isUnreadable recognizes the errors that concern one object, and that no retry overcomes. S3 calls a request bad if it
 // lacks the object's encryption key, and MinIO if a part of the name is too long.
 func isUnreadable(err error) bool {
-	return IsStale(err) || IsDenied(err) || findStatus(err) == http.StatusBadRequest
+	return store.IsStale(err) || store.IsDenied(err) || store.FindStatus(err) == http.StatusBadRequest
 }

@@ -1,4 +1,4 @@
-package store
+package s3
 
 import (
 	"context"
@@ -10,17 +10,19 @@ import (
 	"github.com/minio/minio-go/v7"
 
 	"github.com/benchfs/benchfs/internal/base/timing"
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 const checkData = "check"
 
-// Check implements [Store]. A bucket has no limits, since the metadata of its objects holds all attributes.
-func (b *Bucket) Check(ctx context.Context, dir string) (Limits, error) {
-	newEntry := func() Entry {
-		return Entry{Path: path.Join(dir, newTempName(Entry{})), Mode: 0o651, Mtime: posix.TimeOf(checkMtime)}
+// Check implements [store.Store]. A bucket has no limits, since the metadata of its objects holds all attributes.
+func (b *Bucket) Check(ctx context.Context, dir string) (store.Limits, error) {
+	newEntry := func() store.Entry {
+		name := path.Join(dir, store.NewTempName(store.Entry{}))
+		return store.Entry{Path: name, Mode: 0o651, Mtime: posix.TimeOf(store.CheckMtime)}
 	}
-	source := Entry{Path: newEntry().Path}
+	source := store.Entry{Path: newEntry().Path}
 	whole := newEntry()
 	inParts := newEntry()
 
@@ -53,13 +55,13 @@ func describeRefusal(action, feature string, err error) error {
 	}
 
 	advice := "use a server that supports this, or a directory"
-	if IsDenied(err) {
+	if store.IsDenied(err) {
 		advice = "use credentials that allow this"
 	}
 	return fmt.Errorf("cannot %s, as publishing in it requires (%s): %w; %s", action, feature, err, advice)
 }
 
-func (b *Bucket) checkCopy(ctx context.Context, from, to Entry) error {
+func (b *Bucket) checkCopy(ctx context.Context, from, to store.Entry) error {
 	header := map[string]string{"X-Amz-Metadata-Directive": "REPLACE"}
 	for key, value := range EncodeAttrs(to) {
 		header["X-Amz-Meta-"+key] = value
@@ -73,7 +75,7 @@ func (b *Bucket) checkCopy(ctx context.Context, from, to Entry) error {
 	return b.checkArrival(ctx, to)
 }
 
-func (b *Bucket) checkPartCopy(ctx context.Context, from, to Entry) error {
+func (b *Bucket) checkPartCopy(ctx context.Context, from, to store.Entry) error {
 	u, err := b.Begin(ctx, to, false, "")
 	if err != nil {
 		return err
@@ -94,7 +96,7 @@ func (b *Bucket) checkPartCopy(ctx context.Context, from, to Entry) error {
 
 // checkArrival looks at the result of a copy. A server that does not know copies takes one for an empty upload and
 // reports success, which would destroy the old results.
-func (b *Bucket) checkArrival(ctx context.Context, want Entry) error {
+func (b *Bucket) checkArrival(ctx context.Context, want store.Entry) error {
 	got, err := b.Stat(ctx, want.Path)
 	switch {
 	case err != nil:
@@ -116,8 +118,8 @@ func (b *Bucket) removeChecked(ctx context.Context, keys ...string) {
 	var running sync.WaitGroup
 	for _, key := range keys {
 		running.Go(func() {
-			if IsDenied(b.s3.RemoveObject(ctx, b.name, key, minio.RemoveObjectOptions{})) {
-				_, _ = b.putKey(ctx, key, newPayload(nil), newPutOptions(Entry{}))
+			if store.IsDenied(b.s3.RemoveObject(ctx, b.name, key, minio.RemoveObjectOptions{})) {
+				_, _ = b.putKey(ctx, key, newPayload(nil), newPutOptions(store.Entry{}))
 			}
 		})
 	}

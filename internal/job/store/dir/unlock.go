@@ -1,4 +1,4 @@
-package store
+package dir
 
 import (
 	"bytes"
@@ -8,11 +8,13 @@ import (
 	"io/fs"
 	"os"
 	"slices"
+
+	"github.com/benchfs/benchfs/internal/job/store"
 )
 
 // unlockLog lists the entries whose modes [Tree.Unlock] has changed, as they were before. It has a line of JSON for
 // each.
-const unlockLog = WorkDir + "/unlocked"
+const unlockLog = store.WorkDir + "/unlocked"
 
 // addReadAccess returns the mode with which its owner can read a file, or list and enter a directory.
 func addReadAccess(mode fs.FileMode) fs.FileMode {
@@ -27,8 +29,8 @@ func addReadAccess(mode fs.FileMode) fs.FileMode {
 
 // Unlock makes a file or directory of this user readable until [Tree.Relock], if its mode denies that. A drain stores
 // exact modes, and without root there is no other way to read such an entry. The tree must have no options, and
-// [WorkDir] must exist.
-func (t *Tree) Unlock(e Entry) error {
+// [store.WorkDir] must exist.
+func (t *Tree) Unlock(e store.Entry) error {
 	unlocked := addReadAccess(e.Mode)
 	if unlocked == e.Mode || e.Inode.UID != os.Geteuid() {
 		return nil
@@ -37,12 +39,12 @@ func (t *Tree) Unlock(e Entry) error {
 	// The old mode must be durable before it changes. After a kill, the next job would otherwise take the new mode for
 	// the one that was drained.
 	if err := t.logUnlock(e); err != nil {
-		return fmt.Errorf("note its mode in %s: %s", unlockLog, DescribeError(err))
+		return fmt.Errorf("note its mode in %s: %s", unlockLog, store.DescribeError(err))
 	}
 	return t.fs.Chmod(t.Join(e.Path), unlocked)
 }
 
-func (t *Tree) logUnlock(e Entry) error {
+func (t *Tree) logUnlock(e store.Entry) error {
 	line, err := json.Marshal(e)
 	if err != nil {
 		return err
@@ -63,7 +65,7 @@ func (t *Tree) logUnlock(e Entry) error {
 	if err := f.Sync(); err != nil {
 		return err
 	}
-	return t.FinishDir(NewImpliedDir(WorkDir))
+	return t.FinishDir(store.NewImpliedDir(store.WorkDir))
 }
 
 // Relock restores the modes that [Tree.Unlock] has changed, also in a process that was killed. It may itself be
@@ -71,7 +73,7 @@ func (t *Tree) logUnlock(e Entry) error {
 func (t *Tree) Relock() error {
 	ctx := context.Background() // it also runs after cancellation
 	log, err := t.Stat(ctx, unlockLog)
-	if IsMissing(err) || IsDenied(err) {
+	if store.IsMissing(err) || store.IsDenied(err) {
 		return nil
 	}
 	if err != nil {
@@ -79,17 +81,17 @@ func (t *Tree) Relock() error {
 	}
 
 	// Another user's log must not change the modes of this user's files.
-	if !log.Mode.IsRegular() || !log.isPrivate() {
+	if !log.Mode.IsRegular() || !log.IsPrivate() {
 		return nil
 	}
-	text, err := ReadAll(ctx, t, unlockLog)
+	text, err := store.ReadAll(ctx, t, unlockLog)
 	if err != nil {
 		return err
 	}
 
 	// A directory was unlocked before its entries, and must stay so until they are done.
 	for _, line := range slices.Backward(bytes.Split(text, []byte{'\n'})) {
-		var old Entry
+		var old store.Entry
 		if json.Unmarshal(line, &old) != nil {
 			continue // no chmod has followed an incomplete line
 		}
@@ -98,16 +100,17 @@ func (t *Tree) Relock() error {
 		}
 	}
 
-	if err := t.fs.Remove(t.Join(unlockLog)); !IsMissing(err) {
+	if err := t.fs.Remove(t.Join(unlockLog)); !store.IsMissing(err) {
 		return err
 	}
 	return nil
 }
 
-func (t *Tree) relockEntry(ctx context.Context, old Entry) error {
+func (t *Tree) relockEntry(ctx context.Context, old store.Entry) error {
 	now, err := t.Stat(ctx, old.Path)
 	switch {
-	case IsMissing(err), IsDenied(err): // an interrupted call has dealt with it, and then with its directory
+	case store.IsMissing(err), store.IsDenied(err):
+		// An interrupted call has dealt with it, and then with its directory.
 		return nil
 	case err != nil:
 		return err

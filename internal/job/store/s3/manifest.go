@@ -1,4 +1,4 @@
-package store
+package s3
 
 import (
 	"context"
@@ -13,6 +13,7 @@ import (
 	"github.com/minio/minio-go/v7"
 
 	"github.com/benchfs/benchfs/internal/job/manifest"
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -44,7 +45,7 @@ func (r *manifestReader) List(ctx context.Context) ([]manifest.File, error) {
 		return files, nil
 	}
 
-	options := minio.ListObjectsOptions{Prefix: r.top + WorkDir + "/" + manifest.FilePrefix}
+	options := minio.ListObjectsOptions{Prefix: r.top + store.WorkDir + "/" + manifest.FilePrefix}
 	for o := range r.bucket.s3.ListObjectsIter(ctx, r.bucket.name, options) {
 		if o.Err != nil {
 			return nil, o.Err
@@ -56,8 +57,8 @@ func (r *manifestReader) List(ctx context.Context) ([]manifest.File, error) {
 
 // Read implements [manifest.Reader].
 func (r *manifestReader) Read(ctx context.Context, name string) ([]byte, error) {
-	body, _, _, err := r.bucket.s3.GetObject(ctx, r.bucket.name, r.top+WorkDir+"/"+name, minio.GetObjectOptions{})
-	if IsMissing(err) {
+	body, _, _, err := r.bucket.s3.GetObject(ctx, r.bucket.name, r.top+store.WorkDir+"/"+name, minio.GetObjectOptions{})
+	if store.IsMissing(err) {
 		return nil, nil
 	} else if err != nil {
 		return nil, err

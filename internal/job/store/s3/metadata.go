@@ -1,4 +1,4 @@
-package store
+package s3
 
 import (
 	"io/fs"
@@ -6,6 +6,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -23,15 +24,9 @@ const (
 // typeNames has the values of typeKey. The object of a symlink holds its target, and the others are empty.
 var typeNames = map[fs.FileMode]string{fs.ModeSymlink: "symlink", fs.ModeNamedPipe: "fifo", fs.ModeSocket: "socket"}
 
-// The modes of what other programs have stored are those that the usual umask of 022 yields.
-const (
-	defaultFileMode fs.FileMode = 0o644
-	defaultDirMode              = fs.ModeDir | 0o755
-)
-
 // EncodeAttrs returns the user metadata that stores the type, mode, mtime and link group of e, which must not be a
 // device. A link group must be printable ASCII, and differ from those of all other files below the prefix.
-func EncodeAttrs(e Entry) map[string]string {
+func EncodeAttrs(e store.Entry) map[string]string {
 	metadata := map[string]string{
 		modeKey:  strconv.FormatUint(uint64(filemode.ToPosix(e.SafeMode()).Perm()), 8),
 		mtimeKey: e.Mtime.Time().UTC().Format(time.RFC3339Nano),
@@ -51,7 +46,7 @@ func hasAttrs(metadata map[string]string) bool {
 
 // decodeAttrs applies user metadata to an entry that has its size, its version and a default mode. Anyone who may write
 // to the bucket can set any metadata, so values that make no sense are ignored.
-func decodeAttrs(e *Entry, metadata map[string]string) {
+func decodeAttrs(e *store.Entry, metadata map[string]string) {
 	if bits, err := strconv.ParseUint(metadata[modeKey], 8, 32); err == nil {
 		e.Mode = e.Mode.Type() | filemode.FromPosix(posix.Mode(bits))&^fs.ModeType
 	}
@@ -78,9 +73,9 @@ func fitsType(fileType fs.FileMode, size int64, etag string) bool {
 	case fs.ModeDir:
 		return size == 0
 	case fs.ModeNamedPipe, fs.ModeSocket:
-		return size == 0 && !IsMultipart(etag)
+		return size == 0 && !store.IsMultipart(etag)
 	case fs.ModeSymlink:
-		return size >= 0 && size < syscall.PathMax && !IsMultipart(etag)
+		return size >= 0 && size < syscall.PathMax && !store.IsMultipart(etag)
 	}
 	return fileType == 0
 }

@@ -1,4 +1,4 @@
-package store
+package s3
 
 import (
 	"context"
@@ -16,16 +16,17 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// Bucket is a [Store] under a prefix of an S3 bucket. Slashes in keys separate directories, whose attributes are those
-// of an empty marker object.
+// Bucket is a [store.Store] under a prefix of an S3 bucket. Slashes in keys separate directories, whose attributes are
+// those of an empty marker object.
 type Bucket struct {
 	s3      *minio.Core
 	name    string
 	prefix  string // empty, or ends with a slash
-	options Options
+	options store.Options
 
 	isRclone  bool
 	examining *semaphore.Weighted // see maxExamining
@@ -46,13 +47,13 @@ func (b *Bucket) Client() *minio.Core { return b.s3 }
 func (b *Bucket) Name() string { return b.name }
 
 // Key returns the key of a file.
-func (b *Bucket) Key(name string) string { return b.prefix + b.options.toStored(name) }
+func (b *Bucket) Key(name string) string { return b.prefix + b.options.ToStored(name) }
 
 // DirKey returns the key of a directory's marker.
 func (b *Bucket) DirKey(name string) string {
 	// The top of a whole bucket would have the empty key, which S3 does not allow.
 	if name == "." && b.prefix == "" {
-		return WorkDir + "/"
+		return store.WorkDir + "/"
 	}
 	return b.dirPrefix(name)
 }
@@ -65,17 +66,19 @@ func (b *Bucket) dirPrefix(name string) string {
 	return b.Key(name) + "/"
 }
 
-// Close implements [Store].
+// Close implements [store.Store].
 func (b *Bucket) Close() {}
 
-// Identify implements [Store]. A bucket needs no proof, because its location names the server.
-func (b *Bucket) Identify(context.Context) (Proof, error) { return Proof{}, nil }
+// Identify implements [store.Store]. A bucket needs no proof, because its location names the server.
+func (b *Bucket) Identify(context.Context) (store.Proof, error) { return store.Proof{}, nil }
 
-// PlaceProof implements [Store].
-func (b *Bucket) PlaceProof(string) (Proof, func(), error) { return Proof{}, func() {}, nil }
+// PlaceProof implements [store.Store].
+func (b *Bucket) PlaceProof(string) (store.Proof, func(), error) {
+	return store.Proof{}, func() {}, nil
+}
 
-// Probe implements [Store].
-func (b *Bucket) Probe(ctx context.Context, _ Proof) error {
+// Probe implements [store.Store].
+func (b *Bucket) Probe(ctx context.Context, _ store.Proof) error {
 	if b.options.Only != "" { // the user may lack the permission to list
 		_, err := b.Stat(ctx, b.options.Only)
 		return err
@@ -84,7 +87,7 @@ func (b *Bucket) Probe(ctx context.Context, _ Proof) error {
 	// rclone would list the whole top, which can take any time. A response about any one name shows as well that this
 	// host has the program, its configuration and a route.
 	if b.isRclone {
-		if _, err := b.Stat(ctx, WorkDirTag); !IsMissing(err) {
+		if _, err := b.Stat(ctx, store.WorkDirTag); !store.IsMissing(err) {
 			return err
 		}
 		return nil
@@ -98,27 +101,27 @@ func (b *Bucket) head(ctx context.Context, key string) (minio.ObjectInfo, error)
 	return b.s3.StatObject(ctx, b.name, key, minio.StatObjectOptions{})
 }
 
-// Stat implements [Store].
-func (b *Bucket) Stat(ctx context.Context, name string) (Entry, error) {
+// Stat implements [store.Store].
+func (b *Bucket) Stat(ctx context.Context, name string) (store.Entry, error) {
 	o, err := b.head(ctx, b.Key(name))
 	if err != nil {
-		return Entry{}, err
+		return store.Entry{}, err
 	}
 
-	e := Entry{Path: name, Size: o.Size}
+	e := store.Entry{Path: name, Size: o.Size}
 	b.complete(&e, o)
 	return e, nil
 }
 
-// StatDir implements [Store].
-func (b *Bucket) StatDir(ctx context.Context, name string) (Entry, error) {
+// StatDir implements [store.Store].
+func (b *Bucket) StatDir(ctx context.Context, name string) (store.Entry, error) {
 	o, err := b.head(ctx, b.DirKey(name))
 	if err != nil {
-		return Entry{}, err
+		return store.Entry{}, err
 	}
 
 	// A marker without attributes is like none, so that a drain stores those that its job sees.
-	e := NewImpliedDir(name)
+	e := store.NewImpliedDir(name)
 	decodeAttrs(&e, o.UserMetadata)
 	if !e.Implied {
 		e.Version = o.ETag
@@ -126,15 +129,12 @@ func (b *Bucket) StatDir(ctx context.Context, name string) (Entry, error) {
 	return e, nil
 }
 
-// NewImpliedDir returns the entry of a directory whose attributes are not known.
-func NewImpliedDir(name string) Entry { return Entry{Path: name, Mode: defaultDirMode, Implied: true} }
-
 var md5ETagPattern = regexp.MustCompile(`^[0-9a-f]{32}(-[1-9][0-9]{0,4})?$`)
 
 // complete fills in what the response to a HEAD or GET says. It keeps the size, since a GET may be for a range.
-func (b *Bucket) complete(e *Entry, o minio.ObjectInfo) {
+func (b *Bucket) complete(e *store.Entry, o minio.ObjectInfo) {
 	e.Version = o.ETag
-	e.Mode = defaultFileMode
+	e.Mode = store.DefaultFileMode
 	e.Mtime = posix.TimeOf(o.LastModified)
 	decodeAttrs(e, o.UserMetadata)
 	e.Unsafe = b.findUnsafe(e.Mode)
@@ -153,27 +153,36 @@ func (b *Bucket) findUnsafe(mode fs.FileMode) fs.FileMode {
 	return mode & (fs.ModeSetuid | fs.ModeSetgid)
 }
 
-// CheckUnchanged implements [Source]. Nothing shows whether a prefix has gained or lost objects.
-func (b *Bucket) CheckUnchanged(ctx context.Context, e *Entry) error {
+// CheckUnchanged implements [store.Source]. Nothing shows whether a prefix has gained or lost objects.
+func (b *Bucket) CheckUnchanged(ctx context.Context, e *store.Entry) error {
 	if e.Mode.IsDir() {
 		return nil
 	}
-	return checkUnchanged(ctx, b, e)
+	now, err := b.Stat(ctx, e.Path)
+	if err != nil {
+		return err
+	}
+	if now.Version != e.Version {
+		return store.ErrChanged
+	}
+
+	*e = now
+	return nil
 }
 
-// Split implements [Source]. It follows the parts of a multipart object, so that the sums of the ranges yield its ETag.
-// It clears e.ETagIsMD5 if the server does not report their sizes.
-func (b *Bucket) Split(ctx context.Context, e *Entry) ([]Span, error) {
+// Split implements [store.Source]. It follows the parts of a multipart object, so that the sums of the ranges yield its
+// ETag. It clears e.ETagIsMD5 if the server does not report their sizes.
+func (b *Bucket) Split(ctx context.Context, e *store.Entry) ([]store.Span, error) {
 	if err := b.CheckUnchanged(ctx, e); err != nil {
 		return nil, err
 	}
-	if !e.ETagIsMD5 || !IsMultipart(e.Version) {
-		return SplitEvenly(e.Size), nil
+	if !e.ETagIsMD5 || !store.IsMultipart(e.Version) {
+		return store.SplitEvenly(e.Size), nil
 	}
 
 	_, suffix, _ := strings.Cut(e.Version, "-")
 	count, _ := strconv.Atoi(suffix) // md5ETagPattern has matched
-	spans := make([]Span, count)
+	spans := make([]store.Span, count)
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(concurrentHeads)
 	for i := range spans {
@@ -196,9 +205,9 @@ func (b *Bucket) Split(ctx context.Context, e *Entry) ([]Span, error) {
 	switch {
 	case err == nil && total == e.Size:
 		return spans, nil
-	case err == nil, slices.Contains(refusals, findStatus(err)):
+	case err == nil, slices.Contains(refusals, store.FindStatus(err)):
 		e.ETagIsMD5 = false
-		return SplitEvenly(e.Size), nil
+		return store.SplitEvenly(e.Size), nil
 	}
 	return nil, err
 }
@@ -207,22 +216,22 @@ func (b *Bucket) Split(ctx context.Context, e *Entry) ([]Span, error) {
 // that fails outright is retried by the client, with its own backoff.
 const maxReconnects = 5
 
-// Read implements [Source].
-func (b *Bucket) Read(ctx context.Context, e *Entry, s Span, visit SegmentFunc) error {
+// Read implements [store.Source].
+func (b *Bucket) Read(ctx context.Context, e *store.Entry, s store.Span, visit store.SegmentFunc) error {
 	if s.Len == 0 { // HTTP has no empty ranges
 		return b.CheckUnchanged(ctx, e)
 	}
 
 	d := &download{ctx: ctx, bucket: b, file: e, end: s.Off + s.Len}
 	defer d.disconnect()
-	return Scan(ctx, d, s, nil, visit)
+	return store.Scan(ctx, d, s, nil, visit)
 }
 
 // download reads consecutive segments of an object with as few requests as it can.
 type download struct {
 	ctx    context.Context
 	bucket *Bucket
-	file   *Entry
+	file   *store.Entry
 	end    int64
 	body   io.ReadCloser // positioned at the next segment, or nil
 }
@@ -264,15 +273,15 @@ func (d *download) connect(off int64) error {
 
 	// Each response is checked, since the object may be replaced between two requests for the same file.
 	if o.ETag != d.file.Version {
-		return ErrChanged
+		return store.ErrChanged
 	}
 	if o.Size >= 0 && o.Size != d.end-off {
-		return errWrongRange
+		return store.ErrWrongRange
 	}
 
 	// A proxy may drop both the range and the length. The start of the object must not pass for a later part then.
 	if o.Size < 0 && off > 0 && !strings.HasPrefix(header.Get("Content-Range"), fmt.Sprintf("bytes %d-", off)) {
-		return errWrongRange
+		return store.ErrWrongRange
 	}
 	b.complete(d.file, o)
 	return nil
@@ -288,10 +297,10 @@ func (d *download) disconnect() {
 // stepReader counts each read as a step, since a whole segment can take long on a slow link.
 type stepReader struct {
 	io.Reader
-	options *Options
+	options *store.Options
 }
 
 func (r stepReader) Read(p []byte) (int, error) {
-	r.options.countStep()
+	r.options.CountStep()
 	return r.Reader.Read(p)
 }

@@ -1,4 +1,4 @@
-package store
+package dir
 
 import (
 	"errors"
@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -54,7 +55,7 @@ func SyncDir(dir interface{ Sync() error }) error {
 	if errors.Is(err, syscall.EINVAL) {
 		return nil
 	}
-	return IgnoreUnsupported(err)
+	return store.IgnoreUnsupported(err)
 }
 
 // ReadXattrs returns the extended attributes that a copy can preserve: those that BenchFS supports and this user may

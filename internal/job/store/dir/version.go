@@ -1,18 +1,19 @@
-package store
+package dir
 
 import (
 	"fmt"
 	"strconv"
 	"strings"
 
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // hasBytesOf reports whether a file that is now e still counts as the one that was listed: it has the same inode, size
 // and mtime. So a write that keeps the size and sets the mtime back is not noticed. Its only trace is a new ctime,
 // which a link, a rename, a chmod or an extended attribute leaves too.
-func (e Entry) hasBytesOf(listed *Entry) bool {
-	// This covers objects, and file systems that number their inodes differently on each host.
+func hasBytesOf(e store.Entry, listed *store.Entry) bool {
+	// This covers file systems that number their inodes differently on each host.
 	if e.Version == listed.Version {
 		return true
 	}
@@ -23,14 +24,8 @@ func (e Entry) hasBytesOf(listed *Entry) bool {
 }
 
 // findListedCtime returns the ctime in the version of a tree's file, or 0. Unlike e.Inode, it reaches other hosts.
-func (e Entry) findListedCtime() posix.Time {
+func findListedCtime(e *store.Entry) posix.Time {
 	last := e.Version[strings.LastIndexByte(e.Version, '-')+1:]
 	ctime, _ := strconv.ParseInt(last, 10, 64) // a malformed version matches no file anyway
 	return posix.Time(ctime)
 }
-
-// PackVersion returns all that [Source.Read] needs in order to recognize the contents of e.
-func (e Entry) PackVersion() string { return e.FileID + "/" + e.Version }
-
-// UnpackVersion is the inverse of [Entry.PackVersion].
-func (e *Entry) UnpackVersion(packed string) { e.FileID, e.Version, _ = strings.Cut(packed, "/") }

@@ -1,4 +1,4 @@
-package store
+package s3
 
 import (
 	"context"
@@ -6,6 +6,8 @@ import (
 	"strings"
 
 	"github.com/minio/minio-go/v7"
+
+	"github.com/benchfs/benchfs/internal/job/store"
 )
 
 // Some servers keep listing a prefix after its last object has been deleted, as MinIO does with versioning. Only a
@@ -77,7 +79,7 @@ func (r *dirReader) findDeleted(ctx context.Context, prefixes []*object, mustKno
 func (r *dirReader) hideDeleted(ctx context.Context, batch []object) error {
 	b := r.bucket
 	isMarked := r.mark != nil && r.mark.isSet
-	if !isMarked && r.dir != WorkDir {
+	if !isMarked && r.dir != store.WorkDir {
 		return nil
 	}
 
@@ -88,7 +90,7 @@ func (r *dirReader) hideDeleted(ctx context.Context, batch []object) error {
 	}
 	for i := range batch {
 		o := &batch[i]
-		if name, visible := r.findName(o); !visible || !o.isPrefix() || !IsChild(r.dir, name) || o.Attrs != nil {
+		if name, visible := r.findName(o); !visible || !o.isPrefix() || !store.IsChild(r.dir, name) || o.Attrs != nil {
 			continue
 		}
 		if clashes[o.Key] || !b.options.Manifest[strings.TrimSuffix(o.Key[len(b.prefix):], "/")].Mode.IsDir() {

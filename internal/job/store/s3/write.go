@@ -1,4 +1,4 @@
-package store
+package s3
 
 import (
 	"bytes"
@@ -12,6 +12,7 @@ import (
 	"github.com/minio/minio-go/v7"
 
 	"github.com/benchfs/benchfs/internal/base/timing"
+	"github.com/benchfs/benchfs/internal/job/store"
 )
 
 // maxListedParts is S3's limit on a page of uploads or parts.
@@ -29,13 +30,13 @@ func newPayload(data []byte) payload { return payload{data, md5.Sum(data)} }
 func (p payload) hexSum() string    { return hex.EncodeToString(p.sum[:]) }
 func (p payload) base64Sum() string { return base64.StdEncoding.EncodeToString(p.sum[:]) }
 
-func readPayload(ctx context.Context, src Source, p *Piece) (payload, error) {
+func readPayload(ctx context.Context, src store.Source, p *store.Piece) (payload, error) {
 	p.File.Sparse = false // an object has no holes
 
 	data := make([]byte, 0, p.Span.Len)
 	err := src.Read(ctx, &p.File, p.Span, func(_ int64, segment []byte) error {
 		data = append(data, segment...)
-		return beforeWrite.Pass()
+		return store.BeforeWrite.Pass()
 	})
 	return newPayload(data), err
 }
@@ -49,18 +50,18 @@ func (b *Bucket) newBody(p payload) io.Reader {
 	}{stepReader{r, &b.options}, r}
 }
 
-func newPutOptions(e Entry) minio.PutObjectOptions {
+func newPutOptions(e store.Entry) minio.PutObjectOptions {
 	// The signature covers Content-MD5, so a second hash of the data would only cost CPU time.
 	return minio.PutObjectOptions{UserMetadata: EncodeAttrs(e), DisableContentSha256: true}
 }
 
 // Put stores e with one request, and returns its version. data holds the contents of a file or the target of a symlink,
 // and is empty for a directory, a FIFO or a socket.
-func (b *Bucket) Put(ctx context.Context, e Entry, data []byte) (version string, _ error) {
+func (b *Bucket) Put(ctx context.Context, e store.Entry, data []byte) (version string, _ error) {
 	return b.put(ctx, e, newPayload(data))
 }
 
-func (b *Bucket) put(ctx context.Context, e Entry, p payload) (string, error) {
+func (b *Bucket) put(ctx context.Context, e store.Entry, p payload) (string, error) {
 	key := b.Key(e.Path)
 	options := newPutOptions(e)
 	if e.Mode.IsDir() {
@@ -75,31 +76,31 @@ func (b *Bucket) putKey(ctx context.Context, key string, p payload, options mini
 	return info.ETag, err
 }
 
-// NewTemp implements [Store]. An object appears whole, and needs no temporary name.
-func (b *Bucket) NewTemp(Entry) string { return "" }
+// NewTemp implements [store.Store]. An object appears whole, and needs no temporary name.
+func (b *Bucket) NewTemp(store.Entry) string { return "" }
 
-// CopyFile implements [Store]. It always uploads the file.
-func (b *Bucket) CopyFile(ctx context.Context, src Source, p Piece) (Receipt, error) {
+// CopyFile implements [store.Store]. It always uploads the file.
+func (b *Bucket) CopyFile(ctx context.Context, src store.Source, p store.Piece) (store.Receipt, error) {
 	body, err := readPayload(ctx, src, &p)
 	if err != nil {
-		return Receipt{}, err
+		return store.Receipt{}, err
 	}
-	if err := checkMayPublish(ctx); err != nil {
-		return Receipt{}, err
+	if err := store.CheckMayPublish(ctx); err != nil {
+		return store.Receipt{}, err
 	}
 
 	_, err = b.put(ctx, p.File, body)
-	return Receipt{}, err
+	return store.Receipt{}, err
 }
 
-// KeepFile implements [Store]. It corrects nothing, because objects are immutable.
-func (b *Bucket) KeepFile(ctx context.Context, e Entry) bool {
+// KeepFile implements [store.Store]. It corrects nothing, because objects are immutable.
+func (b *Bucket) KeepFile(ctx context.Context, e store.Entry) bool {
 	old, err := b.Stat(ctx, e.Path)
 	return err == nil && old.Size == e.Size && old.Mode == e.SafeMode() && old.Mtime == e.Mtime
 }
 
-// Begin implements [Store].
-func (b *Bucket) Begin(ctx context.Context, e Entry, resume bool, _ string) (Upload, error) {
+// Begin implements [store.Store].
+func (b *Bucket) Begin(ctx context.Context, e store.Entry, resume bool, _ string) (store.Upload, error) {
 	if resume {
 		if u := b.resumeUpload(ctx, e); u.Reused {
 			return u, nil
@@ -107,16 +108,16 @@ func (b *Bucket) Begin(ctx context.Context, e Entry, resume bool, _ string) (Upl
 	}
 
 	id, err := b.s3.NewMultipartUpload(ctx, b.name, b.Key(e.Path), newPutOptions(e))
-	return Upload{Temp: id}, err
+	return store.Upload{Temp: id}, err
 }
 
 // resumeUpload returns one unfinished upload of e, if there is any, and aborts the others. The upload may be of another
 // version, which is harmless, since a part is only kept if it has the checksum of the source.
-func (b *Bucket) resumeUpload(ctx context.Context, e Entry) (u Upload) {
+func (b *Bucket) resumeUpload(ctx context.Context, e store.Entry) (u store.Upload) {
 	for _, id := range b.listUploads(ctx, e.Path) {
 		if !u.Reused {
 			if etags, err := b.listParts(ctx, e.Path, id); err == nil {
-				u = Upload{Temp: id, Reused: true, etags: etags}
+				u = store.Upload{Temp: id, Reused: true, ETags: etags}
 				continue
 			}
 		}
@@ -161,36 +162,36 @@ func (b *Bucket) listParts(ctx context.Context, name, id string) (map[int]string
 	}
 }
 
-// CopyRange implements [Store].
-func (b *Bucket) CopyRange(ctx context.Context, src Source, p Piece) (Receipt, error) {
+// CopyRange implements [store.Store].
+func (b *Bucket) CopyRange(ctx context.Context, src store.Source, p store.Piece) (store.Receipt, error) {
 	if p.ReuseOnly && p.Sum == "" {
-		return Receipt{}, nil
+		return store.Receipt{}, nil
 	}
 
 	body, err := readPayload(ctx, src, &p)
 	switch {
 	case err != nil:
-		return Receipt{}, err
+		return store.Receipt{}, err
 	case body.hexSum() == p.Sum:
-		return Receipt{ETag: p.Sum, Skipped: true}, nil
+		return store.Receipt{ETag: p.Sum, Skipped: true}, nil
 	case p.ReuseOnly:
-		return Receipt{}, nil
+		return store.Receipt{}, nil
 	}
 
 	key := b.Key(p.File.Path)
 	opts := minio.PutObjectPartOptions{Md5Base64: body.base64Sum(), DisableContentSha256: true}
 	part, err := b.s3.PutObjectPart(ctx, b.name, key, string(p.Temp), p.Part, b.newBody(body), p.Span.Len, opts)
-	return Receipt{ETag: part.ETag}, err
+	return store.Receipt{ETag: part.ETag}, err
 }
 
-// Commit implements [Store].
-func (b *Bucket) Commit(ctx context.Context, e Entry, u Upload, ranges []Receipt) error {
+// Commit implements [store.Store].
+func (b *Bucket) Commit(ctx context.Context, e store.Entry, u store.Upload, ranges []store.Receipt) error {
 	parts := make([]minio.CompletePart, len(ranges))
 	for i, r := range ranges {
 		parts[i] = minio.CompletePart{PartNumber: i + 1, ETag: r.ETag}
 	}
 
-	if err := checkMayPublish(ctx); err != nil {
+	if err := store.CheckMayPublish(ctx); err != nil {
 		return err
 	}
 	_, err := b.s3.CompleteMultipartUpload(ctx, b.name, b.Key(e.Path), u.Temp, parts, minio.PutObjectOptions{})
@@ -201,13 +202,13 @@ func (b *Bucket) Commit(ctx context.Context, e Entry, u Upload, ranges []Receipt
 	// The metadata of an upload is set when it begins, and cannot be read until it is complete. Only now does it show
 	// whether the file had other attributes during the interrupted copy.
 	if u.Reused && !b.KeepFile(ctx, e) {
-		return ErrRestart
+		return store.ErrRestart
 	}
 	return nil
 }
 
-// Discard implements [Store].
-func (b *Bucket) Discard(e Entry, id string) {
+// Discard implements [store.Store].
+func (b *Bucket) Discard(e store.Entry, id string) {
 	if id == "" {
 		return
 	}
