@@ -198,7 +198,7 @@ func testAttributes(t *testing.T, s subject) {
 }
 
 func testListing(t *testing.T, s subject) {
-	dir := store.Entry{Path: "d", Mode: fs.ModeDir | fs.ModeSticky | 0o750, Mtime: 1234567890123456789}
+	subdir := store.Entry{Path: "d", Mode: fs.ModeDir | fs.ModeSticky | 0o750, Mtime: 1234567890123456789}
 	names := make([]string, filetree.PageEntries+1)
 	for i := range names {
 		names[i] = fmt.Sprintf("d/%03d", i)
@@ -207,27 +207,27 @@ func testListing(t *testing.T, s subject) {
 	// Directories are the one thing that the two kinds create differently.
 	switch s := s.Store.(type) {
 	case *dir.Tree:
-		treetest.Must(t, s.MakeDir(t.Context(), dir, nil))
+		treetest.Must(t, s.MakeDir(t.Context(), subdir, nil))
 		for _, name := range names {
 			treetest.Must(t, s.Root().WriteFile(name, nil, 0o644))
 		}
-		treetest.Must(t, s.FinishDir(dir))
+		treetest.Must(t, s.FinishDir(subdir))
 	case *s3.Bucket:
 		for _, name := range names {
 			_, err := s.Put(t.Context(), store.Entry{Path: name}, nil)
 			treetest.Must(t, err)
 		}
-		_, err := s.Put(t.Context(), dir, nil)
+		_, err := s.Put(t.Context(), subdir, nil)
 		treetest.Must(t, err)
 	}
 
 	putFile(t, s, "d2", "neighbor")
 	checkListing(t, s, ".", "d", "d2")
 	checkListing(t, s, "d", names...)
-	dir.Mtime = s.roundMtime(dir.Mtime)
+	subdir.Mtime = s.roundMtime(subdir.Mtime)
 	got, err := s.StatDir(t.Context(), "d")
-	if err != nil || !s.losesMarkers && (got.Mode != dir.Mode || got.Mtime != dir.Mtime) {
-		t.Errorf("StatDir = %+v, %v, want %+v", got, err, dir)
+	if err != nil || !s.losesMarkers && (got.Mode != subdir.Mode || got.Mtime != subdir.Mtime) {
+		t.Errorf("StatDir = %+v, %v, want %+v", got, err, subdir)
 	}
 
 	ctx, cancel := context.WithCancel(t.Context())

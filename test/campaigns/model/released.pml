@@ -215,13 +215,13 @@ inline send(from, place) { /* place.newStub */
 
 #define AT(p) (phase == p && !waiting)
 #define CURRENT (moved -> OTHER : truth)
-/* findHome and Dest.CheckFile */
+/* FindHome and Dest.CheckFile */
 #define HAS_HOME (published == dataVersion && (copy[HOME] || !ON(CHECK_COPY)))
 
 proctype drain() {
 end:
 	do
-	:: d_step { AT(starting) && (!record || !ON(RECOVER)) -> lock++; phase = locked } /* loadStubs */
+	:: d_step { AT(starting) && (!record || !ON(RECOVER)) -> lock++; phase = locked } /* Stubs.Load */
 	:: d_step {
 		AT(locked) -> table = PLACE(stub); phase = idle; copy[STASHED] = (ON(KEEP_STASHED) -> copy[STASHED] : 0)
 	}
@@ -247,7 +247,7 @@ end:
 		record && !copy[HOME] -> copy[HOME] = record; published = record; record = 0;
 		phase = (phase == committing -> idle : phase)
 	}
-	:: d_step { AT(idle) && table > HOME && stub && HAS_HOME -> send(stub, HOME) } /* unpark */
+	:: d_step { AT(idle) && table > HOME && stub && HAS_HOME -> send(stub, HOME) } /* Unstash */
 	:: d_step { AT(idle) && copy[STASHED] && (table != STASHED || !stub) -> copy[STASHED] = 0 } /* dropGarbage */
 	od
 }

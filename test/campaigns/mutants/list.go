@@ -27,8 +27,8 @@ var mutants = []mutant{
 		"./internal/job/drain/round", "TestMountLossesOutliveMounts",
 	},
 	{
-		"a commit replaces the copy of a released file", "internal/job/drain/round/stash.go",
-		"return e.redirect(ctx, files, to)", "return nil",
+		"a commit replaces the copy of a released file", "internal/job/drain/release/stash.go",
+		"return stashed, s.redirect(ctx, files, to)", "return stashed, nil",
 		"./internal/job/drain/round", "TestInterruptedStashing",
 	},
 	{
@@ -57,12 +57,12 @@ var mutants = []mutant{
 		"./internal/volume", "TestFailedFetchLeavesFileReleased",
 	},
 	{
-		"on full disks, an unlinked but open file loses its copy", "internal/job/drain/round/stubs.go",
+		"on full disks, an unlinked but open file loses its copy", "internal/job/drain/release/stubs.go",
 		"if !f.Gone {", "if f.Attr.Nlink > 0 {",
 		"./test/campaigns/drainoracle", "TestKills",
 	},
 	{
-		"on full disks, a file reads as the one that it was swapped with", "internal/job/drain/round/stash.go",
+		"on full disks, a file reads as the one that it was swapped with", "internal/job/drain/round/release.go",
 		"range f.Names {\n\t\t\tstubs.Collect", "range f.Names[:0] {\n\t\t\tstubs.Collect",
 		"./test/campaigns/drainoracle", "TestKills",
 	},

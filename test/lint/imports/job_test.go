@@ -26,7 +26,8 @@ var copyPackages = map[string][]string{
 	"drain/timing":  nil,
 	"drain/space":   nil,
 	"drain/plan":    {"store", "drain/space"},
-	"drain/round":   {"drain/plan", "drain/publish", "stage"},
+	"drain/release": {"drain/publish", "stage"},
+	"drain/round":   {"drain/release"},
 	"drain":         {"drain/timing", "drain/round", "drain/space"},
 }
 

@@ -7,8 +7,8 @@ import (
 	"github.com/benchfs/benchfs/internal/job/store"
 )
 
-// CheckStorage runs [store.Store.Check] in the staging directory, where it disturbs no results and a kill leaves nothing
-// for good. Later commits do not attempt what the file system cannot keep. A bucket has no limits.
+// CheckStorage runs [store.Store.Check] in the staging directory, where it disturbs no results and a kill leaves
+// nothing for good. Later commits do not attempt what the file system cannot keep. A bucket has no limits.
 func (d *Dest) CheckStorage(ctx context.Context) (store.Limits, error) {
 	tr, ok := d.backend.(*tree)
 	if !ok {

@@ -80,7 +80,7 @@ func (r *Round) Commit(ctx context.Context) error {
 				err = ErrRetry
 			}
 		}
-		e.unpark(ctx, math.MaxInt)
+		e.unstash(ctx, math.MaxInt)
 		return err
 	})
 }

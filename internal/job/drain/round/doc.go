@@ -1,4 +1,5 @@
 // Package round takes the state of a job's directories at one instant to their destinations. A drain does that again
+
 // and again while the job runs. Stage-out is the last round. When to start a round is the caller's decision.
 //
 // A round has three steps, and may be abandoned after any of them:
@@ -26,5 +27,5 @@
 // a plain stage-out (stageout.go) changes; the latter first follows symlinks (source.go). finish.go is the last round,
 // and outcome.go reports how that has ended. losses.go decides whether a state is whole, and recopy.go brings back what
 // has vanished from a destination by the end.
-// release.go releases files, stubs.go tracks their stubs, stash.go protects their copies, and lostcopy.go plans them.
+// release.go calls package release between the steps, and lostcopy.go plans the released files.
 package round

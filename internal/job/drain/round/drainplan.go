@@ -7,7 +7,6 @@ import (
 	"path"
 	"slices"
 
-	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
@@ -24,7 +23,7 @@ func (e *Engine) planDrain(p *part) (err error) {
 	// Only paths of the manifest are removed, each with the version that the job knows. So files that others have
 	// added are never listed here, and publishing recognizes those that they have edited.
 	for _, name := range p.change.Removals {
-		p.removals = append(p.removals, convertName(name))
+		p.removals = append(p.removals, publish.ConvertName(name))
 	}
 	for _, d := range p.change.Dirs {
 		dir := newDir(store.Escape(d.Path), d.Node)
@@ -35,10 +34,10 @@ func (e *Engine) planDrain(p *part) (err error) {
 		f := newFile(drained.Node)
 		f.drained = drained
 		for _, name := range drained.Names {
-			f.Names = append(f.Names, convertName(name))
+			f.Names = append(f.Names, publish.ConvertName(name))
 		}
 		if drained.Base != nil && f.Size > 0 {
-			f.Base = convertName(*drained.Base)
+			f.Base = publish.ConvertName(*drained.Base)
 		}
 		f.Earlier = store.Escape(drained.FindEarlier())
 		if f.Target != "" {
@@ -63,18 +62,6 @@ func (o *output) wrapSourceError(err error) error {
 		err = fmt.Errorf("%w; to salvage the results, change that path to where the command wrote them, or to /", err)
 	}
 	return fmt.Errorf("open %s in BenchFS: %w", filetree.Quote(o.spec.Path), err)
-}
-
-// convertName expects nothing in place of a file that the owner has edited, so whatever is there counts as theirs.
-func convertName(name plan.Name) publish.Name {
-	converted := publish.Name{Path: store.Escape(name.Path), Version: publish.None}
-	if name.Old != nil && name.Old.IsDir {
-		converted.Version = publish.Directory
-	} else if name.Old != nil {
-		converted.Version = name.Old.Version
-		converted.Sums = name.Old.Sums
-	}
-	return converted
 }
 
 // checkLink warns if a symlink, with this absolute path in BenchFS, leads to a part of BenchFS that no drain saves.

@@ -18,6 +18,7 @@ import (
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
+	"github.com/benchfs/benchfs/internal/job/drain/release"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/stage"
@@ -74,7 +75,7 @@ type Engine struct {
 	// does not hold it. Neither does the last round, which shuts those out by isFinishing.
 	turn        *semaphore.Weighted
 	isFinishing bool
-	stubs       *stubTable            // nil until it is needed, and after a change with an unknown outcome
+	stubs       *release.Stubs
 	badCopies   map[posix.Ino]badCopy // since the last snapshot
 
 	tree        plan.Tree
@@ -101,6 +102,8 @@ type output struct {
 	key     uint64          // of a drain: see manifest.Origin.Job
 	source  string          // of a drain: what stubs call its destination
 	stale   map[string]bool // the paths that have failed to serve as a base
+
+	forStubs *release.Drain // of a drain: what package release needs of the above
 
 	stagedSums map[stagedRange]blocksum.Sums // of a drain, for the round that reuses a staged file
 
@@ -176,6 +179,7 @@ func (e *Engine) open(ctx context.Context) error {
 			return o.wrapError(err)
 		}
 	}
+	e.stubs = e.newStubs()
 	return nil
 }
 

@@ -76,7 +76,7 @@ func (e *Engine) chooseRecopies(o *output, vanished map[string]bool) map[string]
 		switch n := e.findNode(o, name); {
 		case n == nil || o.restored[store.Escape(name)] != manifest.HashState(&n.Attr):
 			addWithParents(needed, name)
-		case e.locateStub(n.Stub).drain == o:
+		case e.findOutput(e.stubs.Locate(n.Stub)) == o:
 			addWithParents(incomplete, name)
 		case n.Attr.Mode.IsRegular() && n.Attr.Size > 0:
 			addWithParents(needed, name) // the nodes may have the only copy

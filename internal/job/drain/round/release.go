@@ -3,9 +3,13 @@ package round
 import (
 	"context"
 	"errors"
+	"maps"
 	"slices"
 
+	"github.com/benchfs/benchfs/internal/base/parallel"
+	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
+	"github.com/benchfs/benchfs/internal/job/drain/release"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
@@ -27,7 +31,7 @@ type Released struct {
 
 // badCopy is a copy that has turned out to be unfit for a stub.
 type badCopy struct {
-	place
+	release.Place
 	err error
 }
 
@@ -61,7 +65,7 @@ func (e *Engine) ListReleasable(ctx context.Context) (releasable []Releasable, _
 		if n == nil || f.Attr.Nlink == 0 || f.Attr.Released || f.Attr.Size == 0 || e.badCopies[f.Attr.Ino].err != nil {
 			continue
 		}
-		if e.findHome(&f.Attr).drain != nil {
+		if e.stubs.FindHome(&f.Attr).Drain != nil {
 			releasable = append(releasable, Releasable{Attr: f.Attr, Layout: n.Layout})
 		}
 	}
@@ -84,7 +88,7 @@ func (e *Engine) Release(ctx context.Context, files []Releasable) (result Releas
 	if err := e.CheckOwner(ctx); err != nil {
 		return result, err
 	}
-	if err := e.loadStubs(ctx); err != nil {
+	if err := e.stubs.Load(ctx); err != nil {
 		return result, err
 	}
 
@@ -95,16 +99,15 @@ func (e *Engine) Release(ctx context.Context, files []Releasable) (result Releas
 		}
 	}
 
-	homes := make([]place, len(files))
+	homes := make([]release.Place, len(files))
 	errs := make([]error, len(files))
-	runConcurrently(len(files), func(i int) {
-		homes[i] = e.findHome(&files[i].Attr)
-		if homes[i].drain != nil {
-			errs[i] = homes[i].drain.dest.CheckFile(ctx, homes[i].Name, true)
+	parallel.ForEach(len(files), concurrentRequests, func(i int) {
+		homes[i] = e.stubs.FindHome(&files[i].Attr)
+		if homes[i].Drain != nil {
+			errs[i] = homes[i].Drain.Dest.CheckFile(ctx, homes[i].Name, true)
 		}
 	})
 
-	var inos []posix.Ino
 	var changes []command.ReleaseFile
 	var checkErr error
 	for i, home := range homes {
@@ -113,16 +116,14 @@ func (e *Engine) Release(ctx context.Context, files []Releasable) (result Releas
 		case publish.IsLost(errs[i]), store.IsDenied(errs[i]):
 			e.badCopies[a.Ino] = badCopy{home, errs[i]}
 		case errs[i] != nil:
-			checkErr = home.drain.wrapError(errs[i])
-		case home.drain != nil:
-			e.checkVerifiable(home.drain, home.Path, home.Sums)
-			inos = append(inos, a.Ino)
-			changes = append(changes, command.ReleaseFile{Ino: a.Ino, DataVersion: a.DataVersion, Stub: home.newStub()})
+			checkErr = home.Drain.WrapError(errs[i])
+		case home.Drain != nil:
+			e.checkVerifiable(e.findOutput(home), home.Path, home.Sums)
+			changes = append(changes, command.ReleaseFile{Ino: a.Ino, DataVersion: a.DataVersion, Stub: home.NewStub()})
 		}
 	}
 
-	_, err := stub.Release(ctx, e.volume, changes)
-	released, err := e.concludeChange(ctx, inos, err)
+	released, err := e.stubs.Release(ctx, changes)
 	for _, f := range released {
 		result.Files++
 		result.Bytes += f.Attr.Size
@@ -134,7 +135,7 @@ func (e *Engine) Release(ctx context.Context, files []Releasable) (result Releas
 // round.
 func (e *Engine) applyBadCopies() {
 	for _, f := range e.badCopies {
-		planner := f.drain.planner
+		planner := f.Drain.Planner
 		name := store.Unescape(f.Path)
 		if c := planner.Find(name); c == nil || c.Version != f.Version {
 			continue // that round has replaced it
@@ -147,4 +148,90 @@ func (e *Engine) applyBadCopies() {
 		}
 	}
 	clear(e.badCopies)
+}
+
+// newStubs must follow the opening of all drains.
+func (e *Engine) newStubs() *release.Stubs {
+	var drains []*release.Drain
+	for _, o := range e.drains {
+		o.forStubs = &release.Drain{
+			Source: o.source, Location: o.location, Dest: o.dest, Planner: o.planner, WrapError: o.wrapError,
+		}
+		drains = append(drains, o.forStubs)
+	}
+	return release.NewStubs(e.volume, drains, e.CheckOwner)
+}
+
+// findOutput returns the drain whose destination has p, or nil for the zero place.
+func (e *Engine) findOutput(p release.Place) *output {
+	for _, o := range e.drains {
+		if o.forStubs == p.Drain {
+			return o
+		}
+	}
+	return nil
+}
+
+// protectStubs precedes the commit of p. Afterwards no live stub names a file that it replaces, removes or locks away.
+func (e *Engine) protectStubs(ctx context.Context, p *part) error {
+	if p.change == nil {
+		return nil
+	}
+	stashed, err := e.stubs.Protect(ctx, p.forStubs, p.listEndangered)
+	p.useStashed(stashed)
+	return err
+}
+
+// listEndangered goes by paths and not by the manifest, which need not know all that a successor finds.
+func (p *part) listEndangered(stubs *plan.PathIndex) []posix.Ino {
+	found := map[posix.Ino]bool{}
+	for _, name := range p.removals {
+		stubs.Collect(name.Path, true, found)
+	}
+	for _, f := range p.files {
+		for _, name := range f.Names {
+			stubs.Collect(name.Path, true, found)
+		}
+	}
+	for _, d := range p.change.Dirs {
+		stubs.Collect(store.Escape(d.Path), plan.IsLocked(d.Node), found)
+	}
+	return slices.Sorted(maps.Keys(found))
+}
+
+// useStashed takes stashed copies by their published paths. Without it, a commit in S3 would set such a base aside a
+// second time, and one in a directory would take the stashed link for the owner's, and copy the file for a new mode.
+func (p *part) useStashed(stashed map[string]publish.Name) {
+	for _, f := range p.files {
+		name, ok := stashed[f.Base.Path]
+		if ok && p.spec.IsS3() {
+			f.Base = name
+		} else if ok {
+			f.HasStashedLink = true
+		}
+	}
+}
+
+// maxTidied is how many stashed files [Engine.Tidy] looks at. It is about one request to the leader.
+const maxTidied = 1024
+
+// Tidy drops stashed files that are no longer needed, as each commit does too. The last close of a deleted file starts
+// no round, so it should be called now and then. That may be at any time, and a failure costs only space.
+func (e *Engine) Tidy(ctx context.Context) {
+	if !e.turn.TryAcquire(1) {
+		return
+	}
+	defer e.turn.Release(1)
+
+	// An open round may read any file that was stashed at its snapshot.
+	if !e.hasRound.Load() && !e.isFinishing {
+		e.unstash(ctx, maxTidied)
+	}
+}
+
+func (e *Engine) unstash(ctx context.Context, limit int) {
+	// While a commit is pending, the manifests list files that it is about to replace.
+	if e.pending == nil {
+		e.stubs.Unstash(ctx, limit)
+	}
 }

@@ -70,7 +70,7 @@ func (f *fixture) checkStubs() (stashed int) {
 			if file.Gone {
 				continue
 			}
-			at := f.engine.locateStub(file.Stub)
+			at := f.engine.stubs.Locate(file.Stub)
 			entry, err := dst.Stat(ctx, at.Path)
 			f.must(err)
 			data, err := store.ReadAll(ctx, dst, at.Path)

@@ -12,10 +12,10 @@ import (
 	"sync"
 	"syscall"
 
+	"github.com/cespare/xxhash/v2"
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/cespare/xxhash/v2"
-
+	"github.com/benchfs/benchfs/internal/base/parallel"
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/filetree"
@@ -232,7 +232,7 @@ func (e *Engine) learnChunks(ctx context.Context, c *snapshot.Snapshot) {
 		files := o.planner.ListUnversioned()
 		chunks := make([][]snapmeta.ChunkVersion, len(files))
 		errs := make([]error, len(files))
-		runConcurrently(len(files), func(i int) {
+		parallel.ForEach(len(files), concurrentRequests, func(i int) {
 			chunks[i], errs[i] = snapshot.ListVersions(ctx, e.volume, c.File(&files[i].Inode))
 		})
 

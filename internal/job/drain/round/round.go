@@ -2,15 +2,13 @@ package round
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
+	"github.com/benchfs/benchfs/internal/job/drain/release"
 	"github.com/benchfs/benchfs/internal/job/drain/space"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/placement"
@@ -20,7 +18,7 @@ import (
 
 // ErrRetry means that a round has failed for a reason that is now gone. The caller should take another snapshot at
 // once.
-var ErrRetry = errors.New("the round has to be repeated")
+var ErrRetry = release.ErrRetry
 
 // Round is one snapshot on its way to the destinations. An engine has one at a time, which the caller must close.
 type Round struct {
@@ -183,17 +181,4 @@ func (h *holds) finishRead(ino posix.Ino, size int64) []posix.Ino {
 	h.done = nil
 	h.bytes = 0
 	return done
-}
-
-// runConcurrently calls f for each index below n.
-func runConcurrently(n int, f func(i int)) {
-	var group errgroup.Group
-	group.SetLimit(concurrentRequests)
-	for i := range n {
-		group.Go(func() error {
-			f(i)
-			return nil
-		})
-	}
-	_ = group.Wait() // the callers keep an error for each index
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/benchfs/benchfs/internal/base/parallel"
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/store"
@@ -99,7 +100,9 @@ func (r *Round) preparePart(ctx context.Context, p *part) error {
 		}
 		return err != nil
 	})
-	runConcurrently(len(p.files), func(i int) { p.files[i].err = r.chooseSource(ctx, p, p.files[i], staged) })
+	parallel.ForEach(len(p.files), concurrentRequests, func(i int) {
+		p.files[i].err = r.chooseSource(ctx, p, p.files[i], staged)
+	})
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
@@ -176,7 +179,7 @@ func (r *Round) findPatches(ctx context.Context, p *part, f *file) error {
 	if f.drained.Base != nil {
 		f.Staged = ""
 		f.isPatched = true
-		f.Base = convertName(*f.drained.Base)
+		f.Base = publish.ConvertName(*f.drained.Base)
 	}
 	for _, patch := range f.drained.Patches {
 		name := f.nameStaged(patch.Off, patch.Len)
