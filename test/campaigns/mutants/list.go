@@ -683,12 +683,12 @@ var mutants = []mutant{
 	},
 	{
 		"a recovery shares a file with a paused writer", "internal/job/drain/publish/treepatch.go",
-		" || !d.isAppend() && slices.Contains(p.reopened, d.base.id().ino)", "",
+		"if slices.Contains(p.reopened, id.ino) {", "if false {",
 		"./internal/job/drain/publish", "TestEachOperation",
 	},
 	{
 		"a recovery patches over the owner's edit", "internal/job/drain/publish/treepatch.go",
-		"if file.version != p.Version {", "if false {",
+		"if file.version != p.Version && file.version != s.New {", "if false {",
 		"./internal/job/drain/publish", "TestInterruptedPatch",
 	},
 	{

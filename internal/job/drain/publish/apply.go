@@ -45,6 +45,7 @@ func (t *txn) apply(ctx context.Context) error {
 	}
 
 	t.index()
+	t.learnLimits(ctx)
 	if err := t.start(ctx); err != nil {
 		return err
 	}

@@ -134,7 +134,7 @@ func runCampaign(t *testing.T, kinds []kind, seeds, points int) {
 func TestCampaign(t *testing.T) {
 	seeds := readCount(t, "BENCHFS_TEST_PUBLISH_SEEDS", 2, 20)
 	points := readCount(t, "BENCHFS_TEST_PUBLISH_POINTS", 6, 1000)
-	runCampaign(t, []kind{local, network, linkless, local, projects}, seeds, points)
+	runCampaign(t, []kind{local, network, linkless, local, projects, sshfs}, seeds, points)
 }
 
 // A missing safeguard may show at only one operation, so each of them is tried for one small pair of trees.

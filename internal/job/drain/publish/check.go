@@ -7,6 +7,14 @@ import (
 	"github.com/benchfs/benchfs/internal/job/store"
 )
 
+// assumedLimits hold until a check has succeeded. A file system with these accepts the calls, but harms other files.
+const assumedLimits = store.NoHardLinks | store.NoSymlinkMtimes
+
+// checker is [store.Store.Check]. Tests pass their own in the context, to stand in for other file systems.
+type checker func(ctx context.Context, dir string) (store.Limits, error)
+
+type checkerKey struct{}
+
 // CheckStorage runs [store.Store.Check] in the staging directory, where it disturbs no results and a kill leaves
 // nothing for good. Later commits do not attempt what the file system cannot keep. A bucket has no limits.
 func (d *Dest) CheckStorage(ctx context.Context) (store.Limits, error) {
@@ -15,10 +23,46 @@ func (d *Dest) CheckStorage(ctx context.Context) (store.Limits, error) {
 		return 0, nil
 	}
 
-	var err error
-	tr.limits, err = tr.store.Check(ctx, d.StagingDir())
+	limits, err := tr.check(ctx, d.StagingDir())
 	if errors.Is(err, store.ErrStaleCache) && !d.lockFile.job.isDrain() {
 		err = nil // no job resumes from a stage-out
 	}
-	return tr.limits, err
+	return limits, err
+}
+
+// check tries the file system in dir. It adopts the limits only if it has found them all.
+func (tr *tree) check(ctx context.Context, dir string) (store.Limits, error) {
+	run, ok := ctx.Value(checkerKey{}).(checker)
+	if !ok {
+		run = tr.store.Check
+	}
+
+	limits, err := run(ctx, dir)
+	if err == nil || errors.Is(err, store.ErrStaleCache) {
+		tr.limits = limits
+		tr.isChecked = true
+	}
+	return limits, err
+}
+
+// ensureChecked repeats the check until it has succeeded once.
+func (tr *tree) ensureChecked(ctx context.Context, dir string) {
+	if !tr.isChecked {
+		_, _ = tr.check(ctx, dir) // the disk may be full, and the caller may be about to free space
+	}
+}
+
+// learnLimits precedes the work of each transaction, since recoveries and undos run without [Dest.CheckStorage].
+func (t *txn) learnLimits(ctx context.Context) {
+	tr, ok := t.dest.backend.(*tree)
+	if !ok {
+		return
+	}
+	tr.ensureChecked(ctx, t.item.path())
+
+	// A recovery on a full disk goes by the record. With assumedLimits it would need space to copy what it can link.
+	if tr.isChecked || !t.recovering {
+		t.Limits = tr.limits
+	}
+	t.tree.limits = t.Limits
 }

@@ -265,6 +265,7 @@ func (t *txn) fill(ctx context.Context, p *plan) error {
 		return err
 	}
 
+	t.learnLimits(ctx)
 	if err := t.inspectDirs(ctx); err != nil {
 		return err
 	}

@@ -112,3 +112,22 @@ func testUndoConflicts(t *testing.T, k kind) {
 		s.expectFiles("a=3 a~=A gone~=G new=4 new~=N")
 	}
 }
+
+func TestUnreadableCopyInAnotherMountIsNoEdit(t *testing.T) {
+	s := newSite(t, projects)
+	j := s.drain("job")
+	state := parseModel("d/f=1")
+	state["d/f"] = node{id: "unreadable", data: []byte("1")}
+
+	j.setHook(func(operation) error {
+		if _, err := os.Lstat(s.join("d/f")); err == nil {
+			return errCrashed
+		}
+		return nil
+	})
+	_, err := commitAll(state, "", j)
+	expectError(t, err, errCrashed)
+
+	s.recover()
+	s.expect(state)
+}

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -20,6 +21,19 @@ type node struct {
 	mode  fs.FileMode
 	mtime posix.Time
 	data  []byte
+}
+
+// sum returns the checksums of a regular file. Some have none, like those that the user has added between jobs.
+func (n node) sum() blocksum.Sums {
+	if n.id == "" || !n.mode.IsRegular() || n.mtime%4 == 1 {
+		return ""
+	}
+
+	blocks := blocksum.Blocks{}
+	for off := 0; off < len(n.data); off += blocksum.BlockBytes {
+		blocks.Add(int64(off), n.data[off:min(off+blocksum.BlockBytes, len(n.data))])
+	}
+	return blocks.Encode(int64(len(n.data)))
 }
 
 // model is a tree, by path.
@@ -51,6 +65,10 @@ func (m model) describe(name string, k kind) string {
 	n, ok := m[name]
 	if !ok {
 		return "nothing"
+	}
+
+	if k == sshfs && n.mode.Type() == fs.ModeSymlink {
+		n.mtime = 0
 	}
 
 	text := fmt.Sprintf("%v %d %d bytes %08x", n.mode, k.round(n.mtime), len(n.data), crc32.ChecksumIEEE(n.data))
@@ -219,7 +237,7 @@ func (j *job) diff(next model, stale []string) Transaction {
 		case j.state[name].mode.IsDir():
 			tx.Removals = append(tx.Removals, Name{Path: name, Version: Directory})
 		default:
-			tx.Removals = append(tx.Removals, Name{Path: name, Version: j.versions[name]})
+			tx.Removals = append(tx.Removals, j.expectAt(name))
 		}
 	}
 
@@ -237,10 +255,14 @@ func (j *job) diff(next model, stale []string) Transaction {
 	return tx
 }
 
+func (j *job) expectAt(name string) Name {
+	return Name{Path: name, Version: j.versions[name], Sums: j.state[name].sum()}
+}
+
 func (j *job) diffFile(n node, names, stale []string) File {
-	f := File{Mode: n.mode, Mtime: n.mtime}
+	f := File{Mode: n.mode, Mtime: n.mtime, Sums: n.sum()}
 	for _, name := range names {
-		f.Names = append(f.Names, Name{Path: name, Version: j.versions[name]})
+		f.Names = append(f.Names, j.expectAt(name))
 	}
 
 	if !n.mode.IsRegular() || len(n.data) == 0 {
@@ -261,7 +283,7 @@ func (j *job) diffFile(n node, names, stale []string) File {
 		return f
 	}
 
-	f.Base = Name{Path: bases[0], Version: j.versions[bases[0]]}
+	f.Base = j.expectAt(bases[0])
 	old := j.state[bases[0]].data
 	chunk := max(16, int(j.PatchAlignment(f.Size)))
 	for off := 0; off < len(n.data); off += chunk {

@@ -9,8 +9,6 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
-
-	"github.com/benchfs/benchfs/internal/model/blocksum"
 )
 
 // A reader has a log open while a job that appends to it is killed before each operation.
@@ -151,28 +149,6 @@ func TestOldVersionsGiveWayAtTheStart(t *testing.T) {
 	_, err := s.openAs(a, Options{Job: "next", Exclusive: true, Warn: func(line string) { said = line }})
 	if ids, _ := s.listKept(); err != nil || ids != "1" || !strings.Contains(said, "kept as 2") {
 		t.Errorf("Open returned %v, said %q, and left the sets %s", err, said, ids)
-	}
-}
-
-func TestRecoveryNoticesEditBesidePatch(t *testing.T) {
-	for _, c := range []struct {
-		left      string
-		conflicts int
-	}{{filler + "2", 0}, {"O" + filler[1:] + "2", 1}} {
-		s := newSite(t, local)
-		j := s.drain("job")
-		j.publish(parseModel("f="+filler), "")
-
-		tx := j.diff(parseModel("f="+filler+"22"), nil)
-		tx.Files[0].Sums = blocksum.Blocks{0: blocksum.Sum([]byte(filler + "22"))}.Encode(tx.Files[0].Size)
-		crashAfterRecord(j.actor, 1)
-		_, _ = Commit(j.ctx, tx)
-
-		must(t, os.WriteFile(s.join("f"), []byte(c.left), 0))
-		if got := s.recover().Conflicts; len(got) != c.conflicts {
-			t.Errorf("the conflicts are %v, want %d", got, c.conflicts)
-		}
-		s.expectFiles("f=" + c.left + "2")
 	}
 }
 

@@ -283,8 +283,14 @@ func TestInterruptedPatch(t *testing.T) {
 			}
 			must(t, ignoreMissing(err), f.Close())
 
-			s.recover()
+			conflicts := s.recover().Conflicts
 			s.expectFiles(want)
+
+			// The file keeps its name during a patch, so the user can take it away half done, but must learn of that.
+			isUnfinished := edit != "none" && theirs != string(after["f"].data)
+			if isUnfinished && !slices.Contains(conflicts, Conflict{Path: "f"}) {
+				t.Errorf("%s at %d: the conflicts are %v", edit, point, conflicts)
+			}
 		}
 	}
 }

@@ -30,6 +30,8 @@ type record struct {
 	Exact  bool // attributes are exact, as in a drain, and not inherited as in a plain stage-out
 	Undoes bool // it is an undo, which leaves a directory in place to which others have added files
 
+	Limits store.Limits // of a directory's file system
+
 	Steps []step    // in the order of publication
 	Dirs  []dirStep // with all parents, by depth
 
@@ -94,14 +96,16 @@ type attrs struct {
 
 // patch changes a file of a directory in place.
 type patch struct {
-	Version  string // before the patch
-	OldSize  int64
-	OldPages map[int64]uint32 // the checksums of the pages that it overwrites, by offset
-	New      attrs
-	Sums     manifest.Sums // of the result
-	Extents  []extent
-	Linked   []int // the steps whose slots are links to the file, or nil if it is patched through its name
-	HasCopy  bool  // the slot has all the new contents
+	Version   string // before the patch
+	OldSize   int64
+	OldPages  map[int64]uint32 // the checksums of the pages that it overwrites, by offset
+	Sample    extent           // old bytes that it does not overwrite; see takeSample
+	SampleSum uint32
+	New       attrs
+	Sums      manifest.Sums // of the result
+	Extents   []extent
+	Linked    []int // the steps whose slots are links to the file, or nil if it is patched through its name
+	HasCopy   bool  // the slot has all the new contents
 
 	growth int64 // an estimate of the space that it needs, in bytes
 }

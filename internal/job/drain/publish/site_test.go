@@ -50,10 +50,24 @@ const (
 	network  kind = "network"  // no flags for rename, no fallocate, and mtimes in seconds
 	linkless kind = "linkless" // no hard links
 	projects kind = "projects" // EXDEV between the top and its subdirectories
+	sshfs    kind = "sshfs"    // hard links and the times of symlinks must not be attempted
 	inS3     kind = "s3"
 )
 
-func (k kind) hasLinks() bool { return k != linkless && k != projects }
+func (k kind) hasLinks() bool { return k != linkless && k != projects && k != sshfs }
+
+// findLimits returns what a check of the storage would.
+func (k kind) findLimits() store.Limits {
+	switch k {
+	case network:
+		return store.NoExactMtimes
+	case linkless:
+		return store.NoHardLinks
+	case sshfs:
+		return store.NoHardLinks | store.NoSymlinkMtimes
+	}
+	return 0
+}
 
 func (k kind) round(t posix.Time) posix.Time {
 	if k == network {
@@ -84,6 +98,7 @@ type site struct {
 	location store.Location
 	bucket   *s3.Bucket
 	lasting  []string // the names that must exist after each operation of any process
+	checkErr error    // of each check of the storage
 }
 
 func newSite(t *testing.T, k kind) *site {
@@ -195,6 +210,16 @@ func (s *site) checkNames(after operation) {
 	}
 }
 
+// checkLimits reports the calls that sshfs accepts, but that affect other files.
+func (s *site) checkLimits(op operation) {
+	if s.kind != sshfs {
+		return
+	}
+	if _, err := os.Readlink(s.join(op.path)); op.call == "link" || op.call == "utimes" && err == nil {
+		s.t.Errorf("%q ignores the limits of the storage", op)
+	}
+}
+
 // undo runs an undo that must bring back everything, and returns the next job.
 func (s *site) undo(id string) *job {
 	s.t.Helper()
@@ -291,7 +316,15 @@ func (s *site) bind(a *actor) context.Context {
 		return bindRequests(s.t.Context(), a)
 	}
 
-	return context.WithValue(s.t.Context(), interceptorKey{}, interceptor(func(op operation, run func() error) error {
+	ctx := context.WithValue(s.t.Context(), checkerKey{}, checker(func(context.Context, string) (store.Limits, error) {
+		if s.checkErr != nil {
+			return 0, s.checkErr
+		}
+		return s.kind.findLimits(), nil
+	}))
+
+	return context.WithValue(ctx, interceptorKey{}, interceptor(func(op operation, run func() error) error {
+		s.checkLimits(op)
 		if err := s.kind.refuse(op); err != nil {
 			return err
 		}
@@ -365,6 +398,9 @@ func (j *job) restore(state model) {
 			must(j.site.t, err)
 			j.versions[name] = e.Version
 		default:
+			if j.site.kind == sshfs && n.mode.Type() == fs.ModeSymlink {
+				n.mtime = j.site.read()[name].mtime
+			}
 			e := store.Entry{Size: int64(len(n.data)), Mtime: j.site.kind.round(n.mtime), Inode: store.Inode{Ino: 1}}
 			j.versions[name] = e.StableVersion()
 		}

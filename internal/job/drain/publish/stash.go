@@ -86,6 +86,7 @@ func (d *Dest) Stash(ctx context.Context, names []Name) ([]Name, error) {
 	}
 	tr, isTree := d.backend.(*tree)
 	if isTree {
+		tr.ensureChecked(ctx, d.StagingDir())
 		if err := ignoreExisting(tr.mkdir(d.locateStashed(), 0o700)); err != nil {
 			return nil, d.explain(ctx, err)
 		}

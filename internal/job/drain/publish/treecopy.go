@@ -182,7 +182,8 @@ func (tr *tree) writeExtents(ctx context.Context, f *os.File, extents []extent, 
 	return tr.syncFile(f)
 }
 
-// scanExtent passes the contents of x to visit, with their offsets in target. It skips what is a hole in both.
+// scanExtent passes the contents of x to visit, with their offsets in target. It skips what is a hole in both. A nil
+// target counts as empty.
 func (tr *tree) scanExtent(ctx context.Context, x extent, target *os.File, visit func(int64, []byte) error) error {
 	src, err := tr.openSource(ctx, x.Source)
 	if err != nil {
@@ -193,7 +194,7 @@ func (tr *tree) scanExtent(ctx context.Context, x extent, target *os.File, visit
 	buf := make([]byte, min(blockBytes, x.Len))
 	for ctx.Err() == nil {
 		hole := measureHole(src, x.SourceOff)
-		if hole > 0 {
+		if hole > 0 && target != nil {
 			hole = min(hole, measureHole(target, x.Off))
 		}
 		if hole >= x.Len {

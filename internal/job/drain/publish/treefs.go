@@ -25,7 +25,8 @@ type tree struct {
 	store     *dir.Tree
 	top       *os.File
 	limits    store.Limits
-	uid       int // this user, as the file system shows it
+	isChecked bool // otherwise limits is assumedLimits
+	uid       int  // this user, as the file system shows it
 	intercept interceptor
 	unlocking *sync.Mutex // see openSource
 	fence     string      // see formatFence; empty unless this tree is a transaction's
@@ -45,7 +46,7 @@ func openTree(ctx context.Context, s *dir.Tree) (*tree, error) {
 		return nil, err
 	}
 
-	tr := &tree{store: s, top: top, uid: os.Geteuid(), unlocking: new(sync.Mutex)}
+	tr := &tree{store: s, top: top, limits: assumedLimits, uid: os.Geteuid(), unlocking: new(sync.Mutex)}
 	tr.intercept, _ = ctx.Value(interceptorKey{}).(interceptor)
 	return tr, nil
 }

@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
 )
 
@@ -29,36 +30,109 @@ const reopenedFile = store.WorkDir + "/reopened"
 // maxReopened bounds that list. A recovery adds only the files that a job can have had open.
 const maxReopened = 4096
 
-// shouldPatch reports whether the destination's copy of s is to be changed in place.
-func (p *preparation) shouldPatch(s *source) bool {
-	d := s.delta
-	if d == nil || p.users[d.base.id()] != 1 || d.base.Inode.UID != p.uid || d.base.Mode&s.Mode&0o400 == 0 {
+// shouldPatch reports whether the destination's copy of s is to be changed in place. Otherwise it is replaced.
+func (p *preparation) shouldPatch(ctx context.Context, s *source) bool {
+	if s.delta == nil || !p.ownsBase(s) || p.isProgram(ctx, s.delta.base) {
+		return false
+	}
+	if s.delta.isAppend() {
+		return !s.isCompletedTemp()
+	}
+	return p.mayOverwrite(s) && s.delta.isWorthPatching(p.t.Keep != "")
+}
+
+// ownsBase reports whether this user can patch the earlier copy of s, and nothing else is known to need it unchanged.
+func (p *preparation) ownsBase(s *source) bool {
+	base := s.delta.base
+	staysReadable := base.Mode&s.Mode&0o400 != 0 // a recovery has to compare it
+	if base.Inode.UID != p.uid || !staysReadable || p.users[base.id()] != 1 {
 		return false
 	}
 
 	// A link that the transaction does not know, such as one in a backup, must keep the old contents. Readers of a
 	// stashed link would not notice a new mode.
-	links := uint64(len(p.names[d.base.id()]))
-	if s.HasStashedLink && len(d.extents) == 0 && s.Size == d.base.Size && s.Mtime == d.base.Mtime {
-		links++
+	knownLinks := uint64(len(p.names[base.id()]))
+	changesOnlyMode := len(s.delta.extents) == 0 && s.Size == base.Size && s.Mtime == base.Mtime
+	if s.HasStashedLink && changesOnlyMode {
+		knownLinks++
 	}
-	if d.base.links != links || !d.isAppend() && slices.Contains(p.reopened, d.base.id().ino) {
+	return base.links == knownLinks
+}
+
+// isProgram reports whether e may be an executable binary. Someone can start that at any time, even after the record,
+// and it cannot be opened for writing while it runs. The mode alone cannot tell, since some mounts give all files 0755.
+func (tr *tree) isProgram(ctx context.Context, e *entry) bool {
+	const elfMagic = "\x7fELF"
+	start := make([]byte, len(elfMagic))
+	if e.Mode&0o111 == 0 || e.Size < int64(len(start)) {
 		return false
 	}
 
-	// A temporary file that has been completed and renamed is no log, and is not worth writing a second time.
-	keepsName := slices.ContainsFunc(s.Names, func(name Name) bool { return name.Path == d.base.Path })
-	if s.Staged != "" && !keepsName && s.Size-d.base.Size > blockBytes {
+	err := readAt(ctx, tr, e.Path, start, 0)
+	return err != nil || string(start) == elfMagic
+}
+
+// isCompletedTemp recognizes a file that has grown much and been renamed. It is no log, and a patch would write the
+// staged data a second time.
+func (s *source) isCompletedTemp() bool {
+	return s.Staged != "" && !s.hasName(s.delta.base.Path) && s.Size-s.delta.base.Size > blockBytes
+}
+
+func (s *source) hasName(name string) bool {
+	return slices.ContainsFunc(s.Names, func(n Name) bool { return n.Path == name })
+}
+
+// mayOverwrite reports whether a patch may destroy bytes of the earlier copy of s, which an append never does.
+func (p *preparation) mayOverwrite(s *source) bool {
+	id := s.delta.base.id()
+
+	// sshfs shows one link for every file, so any of them may be part of a backup.
+	if p.limits.Has(store.NoHardLinks) {
 		return false
 	}
 
+	// A late write of a paused job would bring older bytes back.
+	if slices.Contains(p.reopened, id.ino) {
+		return false
+	}
+
+	// Patches precede renames. The job may have written only after its rename, so that the readers of the old name
+	// count on a whole file.
+	losesName := slices.ContainsFunc(p.names[id], func(i int) bool { return !slices.Contains(s.steps, i) })
+	return !losesName
+}
+
+// isWorthPatching reports whether the change is as small as that of a log, or leaves most of a large file alone.
+func (d *delta) isWorthPatching(keepsOldVersion bool) bool {
 	// To keep the old version takes a copy if the file is patched, and only a link if it is replaced.
 	cost := d.rewritten
-	if p.t.Keep != "" {
+	if keepsOldVersion {
 		cost += d.cut
 	}
 	unchanged := d.base.Size - d.rewritten - d.cut
 	return cost <= maxRewrittenBytes || unchanged >= max(minUnchangedBytes, cost)
+}
+
+// reportReplacedLogs names the files that have only grown, and yet get new inodes. Their readers see no error.
+func (p *preparation) reportReplacedLogs() {
+	var logs []string
+	for _, s := range p.plan.sources {
+		d := s.delta
+		isLog := d != nil && d.isAppend() && s.Size > d.base.Size && s.hasName(d.base.Path)
+		if isLog && !p.ownsBase(s) {
+			logs = append(logs, d.base.Path)
+		}
+	}
+	if len(logs) == 0 || p.plan.checkStale() != nil {
+		return
+	}
+
+	subject := filetree.Quote(logs[0])
+	if len(logs) > 1 {
+		subject += fmt.Sprintf(" and %d more", len(logs)-1)
+	}
+	p.t.dest.warn(fmt.Sprintf("replacing %s instead of appending, because of another hard link (as in a backup) or "+
+		"the permissions; restart any 'tail -f' or other reader, or use 'tail -F'", subject))
 }
 
 // preparePatch fills the slots of a file that is to be patched. It returns false if that needs links and has none.
@@ -121,6 +195,10 @@ func (p *preparation) preparePatch(ctx context.Context, s *source) (bool, error)
 			return false, err
 		}
 		change.growth = min(change.growth+min(x.Len, staged.allocated), max(s.Size-d.base.allocated, 0))
+	}
+
+	if err := p.takeSample(ctx, d.base, change); err != nil {
+		return false, err
 	}
 
 	first.Patch = change
@@ -200,8 +278,14 @@ func (tr *tree) applyPatch(ctx context.Context, t *txn, s *step, file *entry) er
 	if file == nil || !file.Mode.IsRegular() {
 		return errBaseLost
 	}
-	if file.version != p.Version {
-		if err := tr.checkHalfPatched(ctx, t, s, file); err != nil {
+
+	// Only here is a file rejected: before any change, and never with one of the two versions that the steps of its
+	// old names may delete. So a file that is denied its new names is not lost.
+	if file.version != p.Version && file.version != s.New {
+		err := tr.checkHalfPatched(ctx, t, s, file)
+		if store.IsDenied(err) {
+			return errBaseLost // no patch makes a file unreadable
+		} else if err != nil {
 			return err
 		}
 	}
@@ -231,21 +315,10 @@ func (tr *tree) applyPatch(ctx context.Context, t *txn, s *step, file *entry) er
 	if err := tr.setMtime(file.Path, p.New.Mtime); err != nil {
 		return err
 	}
-	result, err := tr.updateAttrs(ctx, file.Path, p.New.Mode, p.New.Mtime)
-	if err != nil {
+	if _, err := tr.updateAttrs(ctx, file.Path, p.New.Mode, p.New.Mtime); err != nil {
 		return err
 	}
-	if err := tr.syncFile(f); err != nil || file.version == p.Version || p.HasCopy || p.Sums == "" {
-		return err
-	}
-
-	// An edit outside the extents has survived, just as if it had been made afterwards. But the new mtime hides it, and
-	// the manifest must not vouch for such a file.
-	isIntact, err := t.dest.isExpected(ctx, result, Name{Path: file.Path, Sums: p.Sums})
-	if err == nil && !isIntact {
-		return errBaseLost
-	}
-	return err
+	return tr.syncFile(f)
 }
 
 func (tr *tree) noteReopened(ctx context.Context, t *txn, file *entry) error {
@@ -258,39 +331,4 @@ func (tr *tree) noteReopened(ctx context.Context, t *txn, file *entry) error {
 		return err
 	}
 	return save(ctx, tr, reopenedFile, append(inodes[max(len(inodes)-maxReopened, 0):], file.id().ino))
-}
-
-// checkHalfPatched returns errBaseLost unless an interrupted patch explains why a file lacks its old version. Days can
-// pass before a recovery, and patching a file that the user has put there meanwhile would leave neither version whole.
-func (tr *tree) checkHalfPatched(ctx context.Context, t *txn, s *step, file *entry) error {
-	p := s.Patch
-	if !t.recovering && !t.resumed || file.Size < min(p.OldSize, p.New.Size) || file.Size > max(p.OldSize, p.New.Size) {
-		return errBaseLost
-	}
-
-	// Within the old size, a page is either old or new. Beyond it, a power failure can leave zeros.
-	check := func(page extent, have, want []byte) error {
-		if sum, ok := p.OldPages[page.Off]; ok && sum == crc32.Checksum(have, castagnoli) {
-			return nil
-		}
-		for i := range have {
-			if page.Off < p.OldSize || have[i] != want[i] && have[i] != 0 {
-				return errBaseLost
-			}
-		}
-		return nil
-	}
-
-	extents := p.Extents
-	if p.HasCopy {
-		extents = []extent{{Len: p.New.Size, Source: t.join(s.Slot)}}
-	}
-	for _, x := range extents {
-		for _, part := range []extent{x.clip(0, p.OldSize), x.clip(p.OldSize, file.Size)} {
-			if err := comparePages(ctx, tr, file.Path, part, check); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
 }

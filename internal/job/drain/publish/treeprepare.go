@@ -80,6 +80,7 @@ func (tr *tree) prepare(ctx context.Context, t *txn, plan *plan) error {
 	if err := p.reserveSpace(ctx); err != nil {
 		return err
 	}
+	p.reportReplacedLogs()
 
 	// An empty slot means that its step is done, so no slot may be lost while the record survives.
 	err = forEach(ctx, len(t.Dirs), func(i int) error {
@@ -236,7 +237,7 @@ func (p *preparation) prepareFile(ctx context.Context, s *source) error {
 		s.Mtime -= posix.Time(s.Mtime.Time().Nanosecond())
 	}
 
-	if !p.canReuse(s) && p.shouldPatch(s) {
+	if !p.canReuse(s) && p.shouldPatch(ctx, s) {
 		isPatched, err := p.preparePatch(ctx, s)
 		if isPatched && err == nil {
 			return nil

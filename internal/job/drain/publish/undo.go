@@ -53,11 +53,6 @@ func (d *Dest) undo(ctx context.Context, items []item, id string) (Undone, error
 		return Undone{}, d.wrap(err)
 	}
 
-	// Only the limits matter here. A job has accepted this storage, and the commit reports any failure.
-	if tr, ok := d.backend.(*tree); ok {
-		tr.limits, _ = tr.store.Check(ctx, store.WorkDir)
-	}
-
 	// The sets are read again, since the eviction may have completed a transaction of one.
 	s, err := d.loadSince(ctx, chosen)
 	if err != nil {
@@ -191,9 +186,18 @@ func (d *Dest) findOldContents(ctx context.Context, s *set) (lost []string, _ er
 
 // startsWith reports whether a file of an unexpected version starts with the contents of old.
 func (d *Dest) startsWith(ctx context.Context, found *entry, old *oldFile) (bool, error) {
-	// Without checksums, only a file in the set itself can be trusted, since nothing else has a name for it.
-	if old.Sums.Size() != old.Size || found.Size < old.Size || !found.Mode.IsRegular() {
-		return old.Size == 0 && found.Mode.IsRegular() || !old.Appended && !old.Doubtful && found.Size == old.Size, nil
+	isRegular := found.Mode.IsRegular()
+	hasSums := old.Sums.Size() == old.Size
+	switch {
+	case found.Size < old.Size:
+		return false, nil
+	case isRegular && old.Size == 0:
+		return true, nil
+	case !isRegular || !hasSums:
+		// Nothing can be compared. A copy in a set is trusted, since no job writes there, unless the file had changed
+		// before it was copied. A file among the results may have been rewritten.
+		isTrustedCopy := !old.Appended && !old.Doubtful
+		return isTrustedCopy && found.Size == old.Size, nil
 	}
 
 	block := make([]byte, min(old.Size, blocksum.BlockBytes))
