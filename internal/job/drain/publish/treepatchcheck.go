@@ -125,7 +125,8 @@ func (tr *tree) sumPatched(ctx context.Context, file *entry, p *patch) (blocksum
 	}
 
 	for _, x := range overlay(file, p.Extents, p.New.Size) {
-		if x = x.clip(0, p.New.Size); x.Len <= 0 {
+		x = x.clip(0, p.New.Size)
+		if x.Len <= 0 {
 			continue
 		}
 		if err := tr.scanExtent(ctx, x, nil, add); err != nil {

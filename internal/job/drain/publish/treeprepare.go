@@ -269,15 +269,19 @@ func (p *preparation) prepareFile(ctx context.Context, s *source) error {
 		return err
 	}
 
-	for _, i := range s.steps {
+	t.Steps[first].New = filled.version
+	for _, i := range s.steps[1:] {
 		step := &t.Steps[i]
-		step.New = filled.version
-
-		if i != first {
-			if err := p.linkOrCopy(ctx, filled, t.join(step.Slot)); err != nil {
-				return err
-			}
+		if err := p.linkOrCopy(ctx, filled, t.join(step.Slot)); err != nil {
+			return err
 		}
+
+		// A copy has a version of its own where its mtime cannot be set.
+		further, err := p.statExisting(ctx, t.join(step.Slot))
+		if err != nil {
+			return err
+		}
+		step.New = further.version
 	}
 	return nil
 }
