@@ -43,6 +43,7 @@ func (s *slowStore) close() {
 type throttle struct {
 	limit    atomic.Pointer[rate.Limiter] // nil while it is off
 	sent     atomic.Int64                 // bytes of files that have been read
+	passed   atomic.Int64                 // bytes in either direction
 	requests atomic.Int64
 
 	mu        sync.Mutex
@@ -53,6 +54,7 @@ type throttle struct {
 func (t *throttle) switchOn() {
 	t.limit.Store(rate.NewLimiter(rate.Limit(*bandwidth*mib), mib))
 	t.sent.Store(0)
+	t.passed.Store(0)
 	t.requests.Store(0)
 
 	t.mu.Lock()
@@ -85,6 +87,8 @@ func (t *throttle) countRoundTrips() float64 {
 
 func (t *throttle) delayBytes(n int) {
 	if limit := t.limit.Load(); limit != nil {
+		t.passed.Add(int64(n))
+
 		// The limiter grants too much if the times of its calls are out of order, as they are on a busy host.
 		t.mu.Lock()
 		reservation := limit.ReserveN(time.Now(), n)

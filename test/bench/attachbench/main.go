@@ -21,6 +21,7 @@ var (
 		"{resume,excess}-{dir,s3}, and drain-{light,saturating,mounts,save,overwrite,requests,append-dir,append-s3}")
 	peer     = flag.Bool("rclone", true, "also measure rclone")
 	percent  = flag.Int("percent", 100, "scale the sizes and counts of the drain's parts, for a trial run")
+	shards   = flag.Int("shards", 4, "how many large files fill a disk in the parts excess-dir and excess-s3")
 	interval = flag.Duration("interval", 0, "--drain-interval while pauses are measured; 0 leaves its default")
 )
 

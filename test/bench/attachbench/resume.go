@@ -116,19 +116,29 @@ func measureResume(s *slowStore) {
 	measure("its owner", "copied", 0)
 }
 
-// measureExcess saves checkpoints without a pause, and without waiting for the drain.
+// measureExcess saves checkpoints without a pause, and waits for the drain only after the last.
 func measureExcess(s *slowStore) {
 	defer s.close()
 	const factor = 5
 	diskBytes := scale(32) * mib
-	c := checkpoint{scale(8) * mib}
+	c := checkpoint{diskBytes / *shards}
 	count := factor * diskBytes / c.shardBytes
 	total := float64(count) * c.bytes()
 
 	s.switchOn()
 	limit := fmt.Sprintf("export BENCHFS_STORAGE_MAX_STORAGE_GB=%f; ", float64(diskBytes)/(1<<30))
 	s.launch(s.setup+limit, s.formatDrain("data"))
-	seconds := s.useCheckpoints(c, "save", mountPoint, 1, count)
+	start := time.Now()
+	writing := s.useCheckpoints(c, "save", mountPoint, 1, count)
+
+	// Up to a fifth of the data is still only on the disks, and must not count as copied.
+	s.awaitDrain()
+	seconds := time.Since(start).Seconds()
+	requests := s.requests.Load()
+	passed := float64(s.passed.Load())
+	if passed < total {
+		check(fmt.Errorf("only %.0f of %.0f bytes have passed the throttle", passed, total))
+	}
 
 	s.switchOff()
 	s.useCheckpoints(c, "load", mountPoint, 1, count)
@@ -140,14 +150,16 @@ func measureExcess(s *slowStore) {
 	s.run(0, "mkdir $SHARED/plain")
 	s.useCheckpoints(c, "save", "$SHARED/plain", 1, count/factor)
 	s.switchOn()
-	start := time.Now()
+	start = time.Now()
 	s.run(0, s.setup+"rclone copy --transfers 16 --ignore-checksum $SHARED/plain "+s.rcloneName+"/plain")
 	plainRate := float64(count/factor) * c.bytes() / time.Since(start).Seconds()
 
 	fmt.Printf("\nA job with %d disks of %d MiB has written %.1f times that, with a drain to %s\n",
 		ranks, diskBytes/mib, total/float64(ranks*diskBytes), s.kind)
-	fmt.Printf("%.1f s, %.0f MiB/s; all files are intact in the mount and at the destination\n",
-		seconds, total/mib/seconds)
+	fmt.Printf("written after %.1f s and drained after %.1f s, at %.1f MiB/s with %d requests; all files are intact\n",
+		writing, seconds, total/mib/seconds, requests)
+	fmt.Printf("the traffic was %.2f times the data, and left %.0f%% of the bandwidth unused\n",
+		passed/total, 100-100*passed/seconds/float64(*bandwidth*mib))
 	fmt.Printf("%.0f%% of the bandwidth, and %.0f%% of the %.1f MiB/s of rclone; the target is 70%%\n",
 		100*total/seconds/float64(*bandwidth*mib), 100*total/seconds/plainRate, plainRate/mib)
 }

@@ -29,6 +29,11 @@ func (f slowFS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (ui
 	return f.RawFileSystem.Write(cancel, in, data)
 }
 
+// Writev makes the server fall back on Write, which it would otherwise bypass.
+func (f slowFS) Writev(<-chan struct{}, *fuse.WriteIn, [][]byte) (uint32, fuse.Status) {
+	return 0, fuse.ENOSYS
+}
+
 func (f slowFS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
 	f.delayRequest()
 	return f.RawFileSystem.Lookup(cancel, h, name, out)
