@@ -22,9 +22,19 @@ const minAlignment = 8 << 20
 // such a copy takes about a second, which keeps publishing short. Tests lower it.
 var copyBytes int64 = 64 << 20
 
+// Each part of a patched object costs a request. A huge log is saved once an hour, and preferredParts keeps that within
+// the budget of package timing. Parts grow beyond maxPreferredAlignment only if they must, since each is one long copy.
+const (
+	preferredParts        = 1400
+	maxPreferredAlignment = 1 << 30
+)
+
 // patchAlignment doubles, so that it rarely changes while a file grows.
 func (b *bucket) patchAlignment(size int64) int64 {
 	alignment := int64(minAlignment)
+	for (size-1)/alignment >= preferredParts && alignment < maxPreferredAlignment {
+		alignment *= 2
+	}
 	for (size-1)/alignment >= maxParts {
 		alignment *= 2
 	}

@@ -412,3 +412,17 @@ func TestPartsRespectAmazonsLimits(t *testing.T) {
 		}
 	}
 }
+
+func TestAppendToHugeObjectTakesFewRequests(t *testing.T) {
+	var b bucket
+	for size := int64(1 << 30); size < 1300<<30; size += size / 50 {
+		base := &entry{Entry: store.Entry{Path: "log", Size: size - 1}}
+		off := base.Size - base.Size%b.patchAlignment(size)
+		patch := extent{Off: off, Len: size - off}
+
+		copies := len(b.planObject(base, []extent{patch}, size).Parts)
+		if requests := copies + int(patch.Len/store.RangeBytes); requests > 1500 {
+			t.Fatalf("an append to %d bytes takes %d requests for its parts", size, requests)
+		}
+	}
+}

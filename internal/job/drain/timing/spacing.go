@@ -23,7 +23,7 @@ const (
 	roundRequests = 50
 	// bytesPerRequest accounts for large files. S3 cannot append, so the server copies the whole object in parts.
 	bytesPerRequest = 8 << 20
-	// maxAppendDelay bounds the work that a kill can cost, even if a huge file then exceeds the budget.
+	// maxAppendDelay bounds the work that a kill can cost. Files that reach it are copied in larger parts.
 	maxAppendDelay = time.Hour
 )
 
