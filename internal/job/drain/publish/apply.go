@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"syscall"
 
 	"github.com/benchfs/benchfs/internal/job/store"
 )
@@ -241,6 +242,16 @@ func (t *txn) installFile(ctx context.Context, i int) error {
 		if parent.whole {
 			s.Installed = true
 			return nil
+		}
+
+		// Names appear one at a time while no data is being copied, so each round trip counts. A rename that replaces
+		// nothing needs no look beforehand. If it cannot be done, the general way below finds out why.
+		if t.tree != nil && s.wasFree && s.Patch == nil {
+			err := t.tree.renameNew(ctx, t.join(s.Slot), s.Path)
+			if !errors.Is(err, errRaced) && !errors.Is(err, syscall.EXDEV) && !store.IsMissing(err) {
+				s.Installed = err == nil
+				return err
+			}
 		}
 
 		found, err := t.stat(ctx, s.Path)

@@ -311,6 +311,7 @@ func (t *txn) inspectSteps(ctx context.Context, p *plan) error {
 
 		// An unexpected file is not a conflict yet. The step decides that, since the path can change until then.
 		found := p.found[i]
+		s.wasFree = found == nil
 		isExpected, err := t.dest.isExpected(ctx, found, p.expected[s.Path])
 		switch {
 		case isExpected, found.isFile() && s.Any:

@@ -71,7 +71,8 @@ type step struct {
 	New       string // the version of the new file, once it is known
 	Installed bool   // the new file got this path
 
-	done bool // in this process
+	wasFree bool // this process has prepared the step, and found nothing at its path
+	done    bool // in this process
 }
 
 // dirStep is a directory that a transaction changes or passes through.
