@@ -232,6 +232,10 @@ func undo(ctx context.Context, a *app.App, arg, id string) error {
 	}
 
 	conflicts := reportConflicts(a, top, u.Conflicts)
+	if u.IsPartial {
+		a.Warn("the job's earliest old versions had been removed to make room, " +
+			"so this goes back only to a state from after its failure")
+	}
 	lost := []string{}
 	for _, name := range u.Lost {
 		name = store.JoinAddress(top, name)
@@ -274,6 +278,9 @@ func reportConflicts(a *app.App, top string, conflicts []publish.Conflict) []con
 		if c.SavedAs != "" {
 			out.SavedAs = store.JoinAddress(top, c.SavedAs)
 			outcome = "the other version is " + filetree.Quote(out.SavedAs)
+		}
+		if c.IsOvertaken {
+			outcome = "it is left as it is, and the job's version is " + filetree.Quote(out.SavedAs)
 		}
 		a.Warn(fmt.Sprintf("conflict: %s was changed outside the job; %s", filetree.Quote(out.Path), outcome))
 		all = append(all, out)

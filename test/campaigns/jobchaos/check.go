@@ -85,7 +85,10 @@ func check(o observation) violations {
 func (o observation) listMissing(a attempt) []*result {
 	return slices.DeleteFunc(slices.Clone(o.results), func(r *result) bool {
 		_, found := a.tree.find(r)
-		return found || !r.isPromised()
+
+		// In a conflict, a recovery or a salvage run leaves the name to the owner's version.
+		mayBeLate := o.job.status != 0 || !o.isRecoverable()
+		return found || !r.isPromised() || r.Path == bothEdited && mayBeLate && a.tree.hasConflictCopy(r.Path, r.data)
 	})
 }
 

@@ -47,7 +47,9 @@ func (t *txn) apply(ctx context.Context) error {
 
 	t.index()
 	t.learnLimits(ctx)
-	if err := t.start(ctx); err != nil {
+	if err := t.start(ctx); errors.Is(err, errNoReverseSet) {
+		return t.cancelUndo(ctx, err)
+	} else if err != nil {
 		return err
 	}
 
@@ -110,7 +112,7 @@ func (t *txn) start(ctx context.Context) error {
 	if err := ignoreMissing(t.tree.unlink(t.join(reserveFile))); err != nil {
 		return err
 	}
-	if store.IsFull(err) {
+	if store.IsFull(err) && !errors.Is(err, errNoReverseSet) {
 		err = t.keepOldVersions(ctx)
 	}
 	if err != nil {
@@ -259,8 +261,11 @@ func (t *txn) installFile(ctx context.Context, i int) error {
 			return err
 		}
 
-		err = t.install(ctx, t, i, found)
+		err = t.install(ctx, t, i, s.Path, found)
 		s.Installed = err == nil
+		if errors.Is(err, errOvertaken) {
+			err = t.installBeside(ctx, i)
+		}
 		switch {
 		case t.Survivors != "" && s.Object != nil && store.IsMissing(err):
 			// In S3 no link holds a staged file. Its job was alive after all, and has published or discarded it. An
@@ -274,6 +279,27 @@ func (t *txn) installFile(ctx context.Context, i int) error {
 	})
 }
 
+// errOvertaken means that a late stage-out has found what may be the results of a later job.
+var errOvertaken = errors.New("it has changed since the job ended")
+
+// installBeside gives the file of step i a conflict name. Each attempt chooses the same, and so finds its own work.
+func (t *txn) installBeside(ctx context.Context, i int) error {
+	name := t.Steps[i].Path
+	beside := t.dest.nameConflict(name, t.item.id)
+	found, err := t.stat(ctx, beside)
+	if err != nil {
+		return err
+	}
+	if err := t.install(ctx, t, i, beside, found); err != nil {
+		return err
+	}
+
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.conflicts = append(t.conflicts, Conflict{Path: name, SavedAs: beside, IsOvertaken: true})
+	return nil
+}
+
 // makeWay decides about what step i has found at its path, and reports whether the new file is to replace that.
 // hasContents tells whether it already has the new contents.
 func (t *txn) makeWay(ctx context.Context, i int, found *entry, hasContents func() bool) (bool, error) {
@@ -281,6 +307,10 @@ func (t *txn) makeWay(ctx context.Context, i int, found *entry, hasContents func
 	switch {
 	case found == nil, t.mayDestroy(s, found):
 		return true, nil
+
+	case !t.Exact && (t.recovering || t.isLate) && found.Path == s.Path && (found.isDir() || !hasContents()):
+		// No job completes another's plain stage-out before it publishes, so this one may be days out of date.
+		return false, errOvertaken
 
 	case found.isDir():
 		// The job's own directory has been removed by now, so this one holds only files of others.

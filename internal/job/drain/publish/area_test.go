@@ -7,6 +7,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 
 	"golang.org/x/sys/unix"
@@ -172,4 +173,30 @@ func TestIsPending(t *testing.T) {
 	if !before || after {
 		t.Errorf("pending before the recovery: %v, and after it: %v", before, after)
 	}
+}
+
+func TestJobTakesNameOfClosedDirectory(t *testing.T) {
+	s := newSite(t, local)
+	must(t, os.Mkdir(s.join("logs"), 0o700), s.write("logs/theirs", "0", false), os.Chmod(s.join("logs"), 0))
+	if _, err := os.ReadDir(s.join("logs")); err == nil {
+		t.Skip("needs a user to whom permissions apply")
+	}
+
+	// The test has only one user, so the transaction pretends to be another.
+	j := s.drain("job")
+	var once sync.Once
+	j.setHook(func(op operation) error {
+		if op.call == "sync" {
+			once.Do(func() { j.current.tree.uid++ })
+		}
+		return nil
+	})
+
+	tx := j.diff(parseModel("ckpt=1 logs/x=2"), nil)
+	for i := range tx.Dirs {
+		tx.Dirs[i].IsNew = true
+	}
+	_, err := Commit(j.ctx, tx)
+	must(t, err)
+	s.expectFiles("ckpt=1 logs~/theirs=0 logs/x=2")
 }

@@ -81,8 +81,9 @@ type stepper interface {
 	rollBack(ctx context.Context, t *txn) error
 	// duplicate gives files second names or copies, durably. t is nil if those are in the staging directory.
 	duplicate(ctx context.Context, t *txn, files []*duplication) error
-	// install does step i, unless that has been done. It calls txn.makeWay before it replaces what it has found.
-	install(ctx context.Context, t *txn, i int, found *entry) error
+	// install gives the file of step i a name, unless that has been done. It calls txn.makeWay before it replaces what
+	// it has found there.
+	install(ctx context.Context, t *txn, i int, name string, found *entry) error
 	// remove takes a file or a directory. It returns errNotEmpty unless the latter is empty or missing.
 	remove(ctx context.Context, t *txn, found *entry) error
 	// move gives a file or directory of the owner a name that must be unused.

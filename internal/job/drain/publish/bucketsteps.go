@@ -145,9 +145,8 @@ func (b *bucket) areEqual(ctx context.Context, x, y *entry) bool {
 	return comparePages(ctx, b, y.Path, extent{Len: x.Size, Source: x.Path}, differs) == nil
 }
 
-func (b *bucket) install(ctx context.Context, t *txn, i int, found *entry) error {
+func (b *bucket) install(ctx context.Context, t *txn, i int, name string, found *entry) error {
 	s := &t.Steps[i]
-	name := s.Path
 	if s.Object == nil || len(s.Object.Parts) == 0 {
 		return errCorrupt
 	}
@@ -172,11 +171,13 @@ func (b *bucket) install(ctx context.Context, t *txn, i int, found *entry) error
 		return err
 	}
 
-	if err := b.changeIfUnchanged(ctx, t, name, found, complete); o.Whole || !store.IsMissing(err) {
-		return err
+	if o.Whole || name == s.Path {
+		if err := b.changeIfUnchanged(ctx, t, name, found, complete); o.Whole || !store.IsMissing(err) {
+			return err
+		}
 	}
 
-	// The upload has been aborted, or completed and then replaced by the owner.
+	// The upload is for another name, has been aborted, or has been completed and then replaced by the owner.
 	err := b.startUpload(ctx, t, &o, name)
 	if hasSourceChanged(err) && slices.ContainsFunc(o.Parts, func(x extent) bool { return x.Source == s.Path }) {
 		base, statErr := b.stat(ctx, s.Path)

@@ -274,12 +274,8 @@ func failOperation(c *trial) {
 	j := c.start()
 	c.site.watch(c.states...)
 	ctx := j.ctx
-	undone := c.states[0]
-	j.warn = func(line string) {
-		if strings.Contains(line, "old versions") {
-			undone = c.states[1] // the set starts again with the next commit
-		}
-	}
+	hasGivenWay := false
+	j.warn = func(line string) { hasGivenWay = hasGivenWay || strings.Contains(line, "old versions") }
 
 	var cancel context.CancelFunc
 	j.ctx, cancel = context.WithCancel(ctx)
@@ -312,7 +308,17 @@ func failOperation(c *trial) {
 	j.publish(c.states[2], "set")
 	c.site.expect(c.states[2])
 
-	j = c.site.undo("set")
+	// An undo may stop short of the first state only if both the job and the undo say so.
+	u, err := Undo(ctx, c.site.location, "set")
+	if err != nil || len(u.Lost)+len(u.Conflicts) > 0 || u.IsPartial != hasGivenWay {
+		c.Fatalf("Undo returned %+v, %v", u, err)
+	}
+	undone := c.states[0]
+	if u.IsPartial {
+		undone = c.states[1]
+	}
+
+	j = c.site.drain("after undo")
 	c.site.expect(undone)
 	j.restore(undone)
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/base/timing"
+	"github.com/benchfs/benchfs/internal/job/store"
 )
 
 var (
@@ -325,10 +326,9 @@ func (g group) publish(ctx context.Context) ([]Result, error) {
 
 	var errs []error
 	for _, t := range g {
-		err := t.apply(ctx)
-		for t.mayMakeRoom(err) && t.dest.MakeRoom(ctx, 1) {
-			t.resumed = true
-			err = t.apply(ctx)
+		err := t.applyMakingRoom(ctx)
+		if errors.Is(err, errUndoCanceled) {
+			return nil, t.dest.wrap(err) // an undo has only one destination
 		}
 		if err != nil {
 			t.resumed = true
@@ -345,9 +345,38 @@ func (g group) publish(ctx context.Context) ([]Result, error) {
 		if err := t.finish(ctx); err != nil {
 			return nil, &PendingError{err: t.dest.wrap(err), group: g}
 		}
+		if t.Keep != "" {
+			t.dest.lastKeep = t.Keep
+		}
 		results = append(results, t.makeResult())
 	}
 	return results, nil
+}
+
+// applyMakingRoom repeats apply for as long as it lacks space and some can be freed.
+func (t *txn) applyMakingRoom(ctx context.Context) error {
+	err := t.apply(ctx)
+	if store.IsFull(err) && t.deleteRemoved(ctx) {
+		t.resumed = true
+		err = t.apply(ctx)
+	}
+	for t.mayMakeRoom(err) && t.dest.MakeRoom(ctx, 1) {
+		t.resumed = true
+		err = t.apply(ctx)
+	}
+	return err
+}
+
+// deleteRemoved deletes the files that removals have moved into the transaction's directory, and reports whether there
+// were any. No step reads them, but they would hold their space until the transaction ends.
+func (t *txn) deleteRemoved(ctx context.Context) bool {
+	var names []string
+	for i, s := range t.Steps {
+		if t.tree != nil && s.Remove && s.done {
+			names = append(names, t.joinIndexed(oldKind, i))
+		}
+	}
+	return len(names) > 0 && t.discard(ctx, names...) == nil
 }
 
 func (t *txn) isFirst() bool { return len(t.Peers) == 0 || t.Peers[0].ID == t.item.id }

@@ -53,7 +53,8 @@ type Dest struct {
 
 	recovery  Recovery
 	announced bool
-	current   *txn // begun and not released, or nil
+	lastKeep  string // the set of the latest commit that had one
+	current   *txn   // begun and not released, or nil
 }
 
 // Open locks a destination, which it creates if necessary, and recovers the work of those that it fences. It waits for
@@ -70,15 +71,7 @@ func Open(ctx context.Context, location store.Location, o Options) (*Dest, error
 		d.warn = o.Warn
 	}
 
-	err = d.open(ctx, o)
-	for store.IsFull(err) && !d.isPending() {
-		d.lockFile.id = "" // there may have been no room even for that
-		if !d.MakeRoom(ctx, 1) {
-			break
-		}
-		err = d.open(ctx, o)
-	}
-	if err != nil {
+	if err := d.openMakingRoom(ctx, o); err != nil {
 		d.backend.close()
 		return nil, d.wrap(err)
 	}
@@ -184,6 +177,8 @@ func (d *Dest) enter(ctx context.Context, job jobID) error {
 	d.lockFile = item{role: roleLockFile, job: job, id: d.newID()}
 	return d.backend.enter(ctx, d.lockFile)
 }
+
+func (d *Dest) hasLockFile() bool { return d.lockFile.id != "" }
 
 func (d *Dest) leave(ctx context.Context) error {
 	if err := d.backend.discard(ctx, d.lockFile.path()); err != nil {

@@ -29,7 +29,7 @@
 //
 // area.go and record.go define what is stored. dest.go and recover.go lock and recover a destination. plan.go,
 // commit.go and apply.go are the protocol, which tree*.go and bucket*.go give its primitives. Old versions are kept by
-// previous.go, and removed by kept.go as retain.go decides.
+// previous.go, and removed by kept.go as retain.go decides. full.go opens a destination that has no room.
 //
 // Undo (undo.go) and saving survivors (survivors.go) are ordinary transactions. nested.go keeps a drain out of
 // the destinations of running ones. stash.go keeps files readable while commits change their names.

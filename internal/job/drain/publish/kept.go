@@ -126,8 +126,9 @@ func (d *Dest) Drop(ctx context.Context, id string) error {
 
 // removeKept deletes a set or a directory of survivors.
 func (d *Dest) removeKept(ctx context.Context, it item) error {
-	// A job that has been fenced must not delete what its successor has just kept.
-	if d.lockFile.id != "" {
+	// A job that has been fenced must not delete what its successor has just kept. Without a lock file, the caller
+	// is the user's command or a job that is only starting, and neither has a successor.
+	if d.hasLockFile() {
 		if err := checkItem(ctx, d.backend, d.lockFile); err != nil {
 			return err
 		}
@@ -201,25 +202,21 @@ func (d *Dest) hasReplacement(ctx context.Context, s *set) bool {
 // least one directory, and warns of each. It reports whether it has removed any.
 func (d *Dest) MakeRoom(ctx context.Context, bytes int64) bool { return d.makeRoom(ctx, bytes, item{}) }
 
-// makeRoom is MakeRoom. If the room is for a set, that stays, and so does the most valuable of the others.
+// makeRoom is MakeRoom. If the room is for a set, that stays, and so does the earliest version of each file.
 func (d *Dest) makeRoom(ctx context.Context, bytes int64, forSet item) (hasRemoved bool) {
 	sets, victims, err := d.loadKept(ctx, func(it item) bool { return d.mayRemove(it) && it != forSet })
 	if err != nil {
 		return false // the caller reports the lack of space
 	}
 
-	// Survivors go first, since they are only a part of a state. The last good checkpoint is most likely in the set
-	// that goes last.
-	ranked := rankSets(sets)
-	for _, s := range sets {
-		if !slices.Contains(ranked, s) {
-			victims = append(victims, s.describe())
-		}
+	// An undo also reads the sets of later jobs, and no recovery could complete it without them.
+	if d.mayBeUndoing(ctx) {
+		sets = nil
 	}
-	for i, s := range slices.Backward(ranked) {
-		if i > 0 || forSet == (item{}) {
-			victims = append(victims, s.describe())
-		}
+
+	// Survivors go first, since they are only a part of a state.
+	for _, s := range orderRemovals(sets, forSet != item{}) {
+		victims = append(victims, s.describe())
 	}
 
 	for _, k := range victims {

@@ -136,8 +136,10 @@ func (t *txn) updateManifest(ctx context.Context) error {
 		return t.checkHeld(ctx)
 	}
 
+	// The drains' log allows only one writer. The undo of a plain stage-out is exact too, but has fenced no drain.
+	isDrain := t.item.job.isDrain()
 	kind := manifest.StagedOut
-	if t.Exact {
+	if isDrain {
 		kind = manifest.Drained
 	}
 	log, err := t.dest.takeLog(ctx, kind)
@@ -147,7 +149,7 @@ func (t *txn) updateManifest(ctx context.Context) error {
 
 	// Only a drain needs a manifest. Others start one only where it saves later listings many requests.
 	_, isBucket := t.backend.(*bucket)
-	if !t.item.job.isDrain() && log.IsEmpty() && (!isBucket || len(t.Steps) <= s3.MaxExamined) {
+	if !isDrain && log.IsEmpty() && (!isBucket || len(t.Steps) <= s3.MaxExamined) {
 		return t.checkHeld(ctx)
 	}
 	change, err := t.describeChange(ctx)
@@ -161,17 +163,17 @@ func (t *txn) updateManifest(ctx context.Context) error {
 		return err
 	}
 	err = log.Append(ctx, change)
-	if err == nil && t.Exact && !t.recovering {
+	if err == nil && isDrain && !t.recovering {
 		t.dest.log = log
 	}
 
 	// Only the end of the transaction frees the space of the old files, so a full destination must not keep a later job
 	// from reaching it. The manifest goes instead: an outdated one would mislead a successor of the earlier job.
 	switch {
-	case t.Exact && store.IsFull(err) && t.item.job != t.dest.lockFile.job:
+	case isDrain && store.IsFull(err) && t.item.job != t.dest.lockFile.job:
 		t.dest.warnOfManifest(err)
 		return log.Clear(ctx)
-	case !t.Exact && (store.IsFull(err) || store.IsDenied(err)):
+	case !isDrain && (store.IsFull(err) || store.IsDenied(err)):
 		t.dest.warnOfManifest(err)
 		return nil
 	}
@@ -189,7 +191,7 @@ func (t *txn) describeChange(ctx context.Context) (c manifest.Change, _ error) {
 	for _, e := range t.Entries {
 		i, isStep := t.steps[e.Path]
 		switch {
-		case e.Mode.IsDir() && !t.Exact: // a plain stage-out does not set all their attributes
+		case e.Mode.IsDir() && !t.item.job.isDrain(): // a plain stage-out does not set all their attributes
 			continue
 		case e.Mode.IsDir():
 		case isStep && t.Steps[i].Installed:

@@ -44,3 +44,15 @@ func testRefusedMarkers(t *testing.T) {
 		t.Errorf("the directory is recorded as %+v", e)
 	}
 }
+
+func TestUndoOfStageOutLeavesManifestOfDrain(t *testing.T) {
+	s := newSite(t, local)
+	j := s.drain("running")
+	j.publish(parseModel("a=1"), "")
+	s.open(Options{Job: "out"}).publish(parseModel("b=2"), "set")
+	_, err := Undo(j.ctx, s.location, "set")
+	must(t, err)
+
+	j.publish(parseModel("c=3"), "")
+	j.expectManifest(t, j.state)
+}

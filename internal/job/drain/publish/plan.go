@@ -98,6 +98,8 @@ func planTransaction(tx Transaction) (*plan, error) {
 
 	p := &plan{dest: d, job: d.lockFile.job}
 	p.Keep = tx.Keep
+	p.Continues = tx.Keep != "" && tx.Keep == d.lastKeep
+	p.isLate = tx.IsLate
 	p.Exact = p.job.isDrain()
 	p.Announced = d.announced
 	p.Recopies = slices.Sorted(slices.Values(tx.Recopies))
@@ -151,6 +153,7 @@ func (p *plan) addSteps(sources []*source, dirs []Dir, removals []Name) error {
 	for _, dir := range dirs {
 		d := all.add(dir.Path, true)
 		d.Listed = true
+		d.isNew = dir.IsNew
 		d.New = attrs{Mode: dir.Mode | fs.ModeDir, Mtime: dir.Mtime}
 	}
 
@@ -255,6 +258,9 @@ func (t *txn) inspectDirs(ctx context.Context) error {
 			}
 
 			found, err := t.statDir(ctx, d.Path)
+			if found.isDir() && d.isNew && t.tree != nil && t.tree.isClosed(found) {
+				return t.moveClosedDir(ctx, found)
+			}
 			if found.isDir() {
 				d.Existed = true
 				d.Old = found.attrs()

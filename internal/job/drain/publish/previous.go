@@ -23,6 +23,7 @@ const keptFile = "kept"
 type set struct {
 	First, Last string // the ids of its transactions
 	InS3        bool
+	IsPartial   bool // it was removed while its job ran, and has begun again
 	Files       map[string]*oldFile
 	Dirs        map[string]dirStep // as first seen
 
@@ -66,11 +67,20 @@ func (s *set) addFile(later *oldFile) {
 		return
 	}
 
+	// A copy of the first version is final. Without one, the old contents are the start of the file that has changed.
 	if f.Appended {
-		f.Doubtful = f.Doubtful || later.Doubtful || f.Now != later.Version
-		f.Appended = later.Copy.Path == "" // if it has been purged, the job may have put it back
-		f.Doubtful = f.Doubtful || f.Appended && !later.Appended
-		f.Copy = later.Copy
+		wasEditedBetween := f.Now != later.Version
+		f.Doubtful = f.Doubtful || later.Doubtful || wasEditedBetween
+
+		switch {
+		case later.Copy.Path != "":
+			// The file has been replaced, so they are now the start of its copy.
+			f.Copy = later.Copy
+			f.Appended = false
+		case !later.Appended:
+			// The file had been purged, or could not be copied. The job's new one may still start with them.
+			f.Doubtful = true
+		}
 	}
 	f.Now = later.Now
 	f.NowSums = later.NowSums
@@ -113,6 +123,9 @@ func (t *txn) keepOldVersions(ctx context.Context) error {
 	}
 
 	err := t.extendSet(ctx)
+	if t.Undoes && store.IsFull(err) {
+		return fmt.Errorf("%w: %w", errNoReverseSet, err)
+	}
 	for t.mayMakeRoom(err) && t.dest.makeRoom(ctx, 1, t.setItem()) {
 		err = t.extendSet(ctx)
 	}
@@ -186,6 +199,7 @@ func (t *txn) extendSet(ctx context.Context) error {
 
 	if s.First == "" {
 		s.First = t.item.id
+		s.IsPartial = t.Continues
 	}
 	s.Last = t.item.id
 	s.InS3 = t.dest.location.IsS3()

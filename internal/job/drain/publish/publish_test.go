@@ -150,8 +150,10 @@ func testMerge(t *testing.T, k kind) {
 	}
 }
 
-func TestLateRecoveryOfStageOutKeepsNewerResults(t *testing.T) {
-	s := newSite(t, local)
+func TestLateRecoveryOfStageOutKeepsNewerResults(t *testing.T) { testLateRecovery(t, local) }
+
+func testLateRecovery(t *testing.T, k kind) {
+	s := newSite(t, k)
 	j := s.open(Options{Job: "out"})
 	j.versions["a"] = Any
 	crashAfterRecord(j.actor, 1)
@@ -159,7 +161,7 @@ func TestLateRecoveryOfStageOutKeepsNewerResults(t *testing.T) {
 
 	must(t, s.write("a", "newer", false))
 	s.recover()
-	s.expectFiles("a=1 a~=newer b=2")
+	s.expectFiles("a=newer a~=1 b=2")
 	s.expectNoArea()
 }
 

@@ -1,11 +1,7 @@
 package publish
 
 import (
-	"bytes"
 	"context"
-	"encoding/binary"
-	"encoding/gob"
-	"errors"
 	"fmt"
 	"hash/crc32"
 	"io/fs"
@@ -44,6 +40,9 @@ type record struct {
 	SurvivingBytes int64
 	Keep           string   // see Transaction
 	Recopies       []string // likewise; sorted
+	Continues      bool     // an earlier transaction has had the same Keep
+
+	isLate bool // see Transaction
 }
 
 type peer struct {
@@ -83,6 +82,7 @@ type dirStep struct {
 	Listed  bool   // the caller has given its attributes
 	Changes bool   // it gains or loses entries
 	Slot    string // where it has been built with its contents, if it is new
+	isNew   bool   // see Dir
 
 	Existed           bool
 	Old, New          attrs
@@ -145,28 +145,14 @@ const formatLine = "benchfs publish 3\n"
 
 var (
 	castagnoli = crc32.MakeTable(crc32.Castagnoli)
-	errCorrupt = errors.New("corrupt, or written by another version of BenchFS")
+	errCorrupt = manifest.ErrCorrupt
 )
 
-// encode uses gob because JSON would alter names that are not UTF-8.
-func encode(value any) ([]byte, error) {
-	buf := bytes.NewBufferString(formatLine)
-	if err := gob.NewEncoder(buf).Encode(value); err != nil {
-		return nil, err
-	}
-
-	return binary.LittleEndian.AppendUint32(buf.Bytes(), crc32.Checksum(buf.Bytes(), castagnoli)), nil
-}
+func encode(value any) ([]byte, error) { return manifest.Marshal(formatLine, value) }
 
 func decode(data []byte, value any) error {
-	end := len(data) - crc32.Size
-	if end < len(formatLine) || !bytes.HasPrefix(data, []byte(formatLine)) ||
-		binary.LittleEndian.Uint32(data[end:]) != crc32.Checksum(data[:end], castagnoli) {
-		return errCorrupt
-	}
-
-	if err := gob.NewDecoder(bytes.NewReader(data[len(formatLine):end])).Decode(value); err != nil {
-		return errCorrupt
+	if err := manifest.Unmarshal(formatLine, data, value); err != nil {
+		return err
 	}
 
 	if r, ok := value.(*record); ok && !r.isValid() {

@@ -268,7 +268,10 @@ func (d *Dest) recoverItem(ctx context.Context, it item) error {
 		return g.abort(ctx)
 	}
 
-	if _, err := g.publish(ctx); err != nil {
+	if _, err := g.publish(ctx); errors.Is(err, errUndoCanceled) {
+		d.warn("an interrupted 'benchfs drain undo' has been canceled for lack of space; it has changed nothing")
+		return nil
+	} else if err != nil {
 		return explainRecovery(errors.Unwrap(err)) // the caller has nothing to resume
 	}
 

@@ -29,6 +29,19 @@ func (s *set) measureCopies() map[string]int64 {
 	return sizes
 }
 
+// findFirstVersions returns those of the sets, which come oldest first, that have the earliest version of some file.
+func findFirstVersions(sets []*set) map[*set]bool {
+	hasFirst := map[*set]bool{}
+	isSeen := map[string]bool{}
+	for _, s := range sets {
+		for name := range s.measureCopies() {
+			hasFirst[s] = hasFirst[s] || !isSeen[name]
+			isSeen[name] = true
+		}
+	}
+	return hasFirst
+}
+
 // rankSets takes the sets since the last success, oldest first. It returns those that are worth keeping, the most
 // valuable first.
 //
@@ -65,4 +78,24 @@ func rankSets(sets []*set) []*set {
 	slices.SortStableFunc(others, func(a, b *set) int { return cmp.Compare(worth[b], worth[a]) })
 	ranked := append(certain, others...)
 	return ranked[:min(len(ranked), maxSets)]
+}
+
+// orderRemovals takes sets, oldest first, and returns them in the order in which they give way on a full destination.
+// Any later version of a file may be a ruined one. So the earliest go last, and never for the sake of another set.
+func orderRemovals(sets []*set, isForSet bool) []*set {
+	ranked := rankSets(sets)
+	order := slices.DeleteFunc(slices.Clone(sets), func(s *set) bool { return slices.Contains(ranked, s) })
+
+	hasFirst := findFirstVersions(sets)
+	for _, s := range slices.Backward(ranked) {
+		if !hasFirst[s] {
+			order = append(order, s)
+		}
+	}
+	for _, s := range slices.Backward(sets) {
+		if !isForSet && !slices.Contains(order, s) {
+			order = append(order, s)
+		}
+	}
+	return order
 }

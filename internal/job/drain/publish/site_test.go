@@ -224,7 +224,7 @@ func (s *site) checkLimits(op operation) {
 func (s *site) undo(id string) *job {
 	s.t.Helper()
 	undone, err := Undo(s.bind(&actor{}), s.location, id)
-	if err != nil || len(undone.Lost)+len(undone.Conflicts) > 0 {
+	if err != nil || len(undone.Lost)+len(undone.Conflicts) > 0 || undone.IsPartial {
 		s.t.Fatalf("Undo returned %+v, %v", undone, err)
 	}
 	return s.drain("after undo")

@@ -27,6 +27,9 @@ type Transaction struct {
 	// Recopies are the tops of trees that had vanished from the destination, and are only being put back. They belong
 	// to the earlier state too, so an undo does not take them for additions.
 	Recopies []string
+	// IsLate is for a plain stage-out after which other jobs may have run. As in a recovery, it leaves the name to an
+	// unexpected version.
+	IsLate bool
 }
 
 // Name is a path at the destination, and what the caller expects there. Anything else is an edit by the owner.
@@ -81,6 +84,7 @@ type Dir struct {
 	Path  string
 	Mode  fs.FileMode
 	Mtime posix.Time
+	IsNew bool // a drain has neither restored nor published it, so one that exists is another program's
 
 	Origin manifest.Origin
 }
@@ -98,6 +102,8 @@ type Conflict struct {
 	// SavedAs is the path of the owner's version. It is empty if the owner has changed a base after the commit:
 	// the job's version must then be staged in full.
 	SavedAs string
+	// IsOvertaken means that the owner's version has kept the path, and SavedAs is the job's; see [Transaction.IsLate].
+	IsOvertaken bool
 }
 
 // ErrSuperseded means that another process has taken the destination. The [Dest] can only be closed.

@@ -202,6 +202,26 @@ func (tr *tree) checkWritable(dir *entry) error {
 	return &fs.PathError{Op: "write to", Path: dir.Path, Err: err}
 }
 
+// isClosed reports whether a directory is another user's, and this one may neither list nor change it.
+func (tr *tree) isClosed(dir *entry) bool {
+	err := tr.at(dir.Path, func(dir int, name string) error { return unix.Faccessat(dir, name, unix.R_OK, 0) })
+	return store.IsDenied(err) && store.IsDenied(tr.checkWritable(dir))
+}
+
+// moveClosedDir resolves the conflict between a directory that the restore has left out, and one of the same name that
+// the job has made. Leaving out the job's instead would publish only a part of each snapshot.
+func (t *txn) moveClosedDir(ctx context.Context, dir *entry) error {
+	// This precedes the record, since a mount point or a sticky parent would refuse it in each recovery too.
+	to := t.dest.nameConflict(dir.Path, t.item.id)
+	if err := t.move(ctx, t, dir, to); err != nil {
+		return fmt.Errorf("%q is another user's private directory, so give the job's another name: %w", dir.Path, err)
+	}
+
+	t.dest.warn(fmt.Sprintf("conflict: the job has created %q, so another user's private directory of that name "+
+		"has been renamed to %q", dir.Path, to))
+	return nil
+}
+
 // checkRemovable is checkWritable for an entry of a sticky directory.
 func (tr *tree) checkRemovable(dir, e *entry) error {
 	if dir != nil && e != nil && dir.Mode&fs.ModeSticky != 0 &&

@@ -269,6 +269,9 @@ func (tr *tree) areEqual(ctx context.Context, slot, found *entry) bool {
 		return err == nil && ours == theirs
 	case slot.Size == 0 || slot.isSameFile(found):
 		return true
+	case slot.Mode&0o400 == 0:
+		// It cannot be read. A step that was interrupted after a copy to another mount must still know its own work.
+		return slot.attrs() == found.attrs()
 	}
 
 	f, err := tr.open(found.Path, unix.O_RDONLY)

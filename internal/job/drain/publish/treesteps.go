@@ -27,9 +27,8 @@ func (tr *tree) makeDir(ctx context.Context, t *txn, d *dirStep, name string) (b
 	return false, err
 }
 
-func (tr *tree) install(ctx context.Context, t *txn, i int, found *entry) error {
+func (tr *tree) install(ctx context.Context, t *txn, i int, name string, found *entry) error {
 	s := &t.Steps[i]
-	name := s.Path
 	if s.Slot == "" {
 		return errCorrupt
 	}

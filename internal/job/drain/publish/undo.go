@@ -23,6 +23,7 @@ type Undone struct {
 	Reverse   string // the set whose undo reverses this one
 	Conflicts []Conflict
 	Lost      []string // paths that are left as they are, because their old versions no longer exist
+	IsPartial bool     // the set lacks its first transactions, whose changes therefore stay
 }
 
 // Undo brings back what a set has replaced or removed, and removes what it has added. It destroys nothing, since it
@@ -77,7 +78,47 @@ func (d *Dest) undo(ctx context.Context, items []item, id string) (Undone, error
 	}
 
 	conflicts := slices.Concat(d.recovery.Conflicts, results[0].Conflicts)
-	return Undone{ID: chosen.id, Reverse: p.Keep, Conflicts: conflicts, Lost: lost}, nil
+	return Undone{ID: chosen.id, Reverse: p.Keep, Conflicts: conflicts, Lost: lost, IsPartial: s.IsPartial}, nil
+}
+
+var (
+	errNoReverseSet = errors.New("no room to keep the files that the undo replaces")
+	errUndoCanceled = errors.New("nothing has been changed")
+)
+
+// cancelUndo aborts an undo that has a record, but has not begun its steps. It may neither destroy files nor remove old
+// versions to make room, so it would otherwise keep all jobs from starting. After a kill, a recovery tries it again.
+func (t *txn) cancelUndo(ctx context.Context, cause error) error {
+	if err := t.dest.removeKept(ctx, t.setItem()); err != nil {
+		return err
+	}
+
+	// This only locks the directories again that start has unlocked.
+	if t.tree != nil {
+		err := t.forEachDirUpward(ctx, func(d *dirState) error {
+			return t.finishDir(ctx, t, &dirStep{Path: d.Path, Existed: d.Existed, Old: d.Old}, d.Path)
+		})
+		if err != nil {
+			return err
+		}
+	}
+
+	if err := t.abort(ctx); err != nil {
+		return err
+	}
+	return fmt.Errorf("%w; %w", cause, errUndoCanceled)
+}
+
+// mayBeUndoing is false only if the destination is known to have no unfinished undo.
+func (d *Dest) mayBeUndoing(ctx context.Context) bool {
+	items, err := d.listItems(ctx)
+	return err != nil || slices.ContainsFunc(items, func(it item) bool {
+		if !it.isOpen() || it.foreign {
+			return false
+		}
+		t := newTxn(d, it)
+		return t.readState(ctx) != nil || t.Undoes && !t.applied
+	})
 }
 
 func (d *Dest) chooseSet(ctx context.Context, items []item, id string) (item, error) {
@@ -131,6 +172,7 @@ func (d *Dest) loadSince(ctx context.Context, chosen item) (*set, error) {
 	}
 
 	all := newSet(chosen)
+	all.IsPartial = sets[first].IsPartial
 	for _, s := range sets[first:] {
 		for _, f := range s.Files {
 			all.addFile(f)

@@ -96,6 +96,7 @@ func ensureSet(id *string) string {
 
 func (p *part) newTransaction(keep string) publish.Transaction {
 	t := publish.Transaction{Dest: p.dest, Dirs: p.dirs, Removals: p.removals, Keep: keep, Recopies: p.recopies}
+	t.IsLate = p.stageOut != nil && p.stageOut.isLate
 	for _, f := range p.files {
 		if p.spec.Drain {
 			f.Origin = p.newOrigin(&f.node.Attr)

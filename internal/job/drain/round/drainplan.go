@@ -28,6 +28,7 @@ func (e *Engine) planDrain(p *part) (err error) {
 	for _, d := range p.change.Dirs {
 		dir := newDir(store.Escape(d.Path), d.Node)
 		dir.Origin = p.newOrigin(&d.Node.Attr)
+		dir.IsNew = p.planner.Find(d.Path) == nil
 		p.dirs = append(p.dirs, dir)
 	}
 	for _, drained := range p.change.Files {

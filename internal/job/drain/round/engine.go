@@ -372,8 +372,12 @@ func (o *output) describeConflict(c publish.Conflict) string {
 	if c.SavedAs == "" {
 		return text + ", and was left as it is"
 	}
-	return text + "; the version from the destination is saved " +
-		describeSaved(o.formatPath(c.Path), o.formatPath(c.SavedAs))
+
+	saved := describeSaved(o.formatPath(c.Path), o.formatPath(c.SavedAs))
+	if c.IsOvertaken {
+		return text + "; the job's version may be out of date, so it is saved " + saved
+	}
+	return text + "; the version from the destination is saved " + saved
 }
 
 // listMounts returns the paths at which programs see BenchFS.

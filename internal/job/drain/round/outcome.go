@@ -110,44 +110,57 @@ func (l *lastRound) summarize(ctx context.Context) (result Result) {
 	return result
 }
 
-// reportKept names the sets with which the user can go back from the end of a failed job.
+// reportKept fills in [SpecResult.Undo] for a failed job. There is usually one state to go back to, that before
+// l.undoSet. After a takeover, each predecessor that has seen the failure may have left a set too.
 func (l *lastRound) reportKept(ctx context.Context) {
 	kept := map[*part][]publish.Kept{}
 	for _, p := range l.all {
-		if p.dest == nil {
-			continue
-		}
-		if sets, err := p.dest.ListOwnKept(ctx); err == nil {
-			kept[p] = slices.DeleteFunc(sets, func(s publish.Kept) bool {
-				return p.hasMovedOn && s.ID != l.undoSet
-			})
-		}
+		kept[p] = l.listUndoable(ctx, p)
 	}
 
 	states := l.listEarlierStates(kept)
 	for _, p := range l.all {
-		has := func(id string) bool {
-			return slices.ContainsFunc(kept[p], func(s publish.Kept) bool { return s.ID == id })
-		}
+		p.result.Undo = chooseUndos(kept[p], l.undoSet, states)
 
-		// A destination that lacks a set has not changed during it, and reaches the same snapshot through its next one.
-		// That includes a set of new files alone, which would otherwise be mixed with the older state of the others.
-		id := ""
-		if has(l.undoSet) {
-			id = l.undoSet
-		}
-		for _, state := range states {
-			if has(state) {
-				id = state
-			}
-			p.result.Undo = append(p.result.Undo, id)
-		}
-
-		// If there is nothing to go back to, such a set would keep the work area in place for nothing.
-		if len(states) == 0 && id != "" && p.result.Failure == nil {
-			_ = p.dest.Drop(ctx, id)
+		// If there is nothing to go back to, a set of added files would keep the work area in place for nothing.
+		if len(states) == 0 && hasSet(kept[p], l.undoSet) && p.result.Failure == nil {
+			_ = p.dest.Drop(ctx, l.undoSet)
 		}
 	}
+}
+
+// listUndoable returns the job's sets at a destination, except those that a round without a failure has followed.
+func (l *lastRound) listUndoable(ctx context.Context, p *part) []publish.Kept {
+	if p.dest == nil {
+		return nil
+	}
+	sets, err := p.dest.ListOwnKept(ctx)
+	if err != nil {
+		return nil // 'benchfs drain kept' can still list them
+	}
+	return slices.DeleteFunc(sets, func(s publish.Kept) bool { return p.hasMovedOn && s.ID != l.undoSet })
+}
+
+func hasSet(sets []publish.Kept, id string) bool {
+	return slices.ContainsFunc(sets, func(s publish.Kept) bool { return s.ID == id })
+}
+
+// chooseUndos returns, for each of the states, which of a destination's sets leads back to it, or "" if none is needed.
+func chooseUndos(sets []publish.Kept, newest string, states []string) (ids []string) {
+	// The newest set is not among the states if it has only added files. An undo to an older one must remove those.
+	id := ""
+	if hasSet(sets, newest) {
+		id = newest
+	}
+
+	// A destination that lacks the set of a state has not changed during it, so the next newer set leads there too.
+	for _, state := range states {
+		if hasSet(sets, state) {
+			id = state
+		}
+		ids = append(ids, id)
+	}
+	return ids
 }
 
 // listEarlierStates returns the IDs of the sets that are worth undoing at any destination, newest first.
@@ -157,8 +170,7 @@ func (l *lastRound) listEarlierStates(kept map[*part][]publish.Kept) (ids []stri
 		ids = append(ids, l.undoSet)
 	}
 
-	// The last good state may be older than undoSet: it may have been replaced by a predecessor that was
-	// killed before it could name its set.
+	// The last good state may be in the set of a predecessor, which was killed before it could tell the user.
 	slices.SortFunc(sets, func(a, b publish.Kept) int { return b.Time.Compare(a.Time) })
 	for _, set := range sets {
 		if set.ID != l.undoSet && !slices.Contains(ids, set.ID) {

@@ -25,6 +25,7 @@ type stageOut struct {
 	source     *source
 	seed       *stage.Seed
 	placements []*plan.Placement
+	isLate     bool // see publish.Transaction
 }
 
 // claims has the inode that gets each external path; see [plan.StageOut.Claim].
@@ -43,7 +44,7 @@ func (l *lastRound) planStageOut(ctx context.Context, p *part, s *source, claime
 			return fmt.Errorf("%w: %w", errUnlisted, err)
 		}
 	}
-	p.stageOut = &stageOut{source: s, seed: seed}
+	p.stageOut = &stageOut{source: s, seed: seed, isLate: l.Salvaged}
 
 	// The plan is made even without a destination, in order to name what is missing.
 	err := l.openDestination(ctx, p.output, false)

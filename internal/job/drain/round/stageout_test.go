@@ -138,8 +138,8 @@ func TestStageOutKeepsLateEdits(t *testing.T) {
 			return nil
 		}}))
 		f.must(f.engine.Finish(f.t.Context(), FinishOptions{Salvaged: true}).Err())
-		f.checkFiles("dst", "f=job f~conflict=you")
-		f.checkFiles("salvaged", "f=job f~conflict=you")
+		f.checkFiles("dst", "f=you f~conflict=job")
+		f.checkFiles("salvaged", "f=you f~conflict=job")
 	})
 }
 
