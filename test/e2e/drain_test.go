@@ -371,7 +371,7 @@ func TestDrainSurvivesKills(t *testing.T) {
 			for i := range kills {
 				j.launch(fmt.Sprint(`--drain $B/out:/out --drain-interval 500ms -- sh -ec '
 					ssh h2 /usr/bin/python3 program.py write $TMPDIR/fs/out `,
-					0.3*float64(1-i/2%2), ` & until grep -q saved log; do sleep 0.1; done
+					0.3*float64(1-i/2%2), ` & until grep -q checkpointed log; do sleep 0.1; done
 					benchfs drain wait; echo waited; wait $!'`))
 				check("the mount")
 				j.awaitOutput("waited")

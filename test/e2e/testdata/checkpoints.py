@@ -85,7 +85,7 @@ def write(pause):
         for style in "marker", "flat", "renamed", "link", "pointer":
             remove_old(style, step)
         print("step", step, file=log)
-        print("saved", end=" ", flush=True)
+        print("checkpointed", end=" ", flush=True)
         time.sleep(pause)
 
 
