@@ -28,7 +28,8 @@ func TestOverloadOnlySlowsStart(t *testing.T) {
 	const nodes = 64
 	cpu := strings.TrimSpace(sh(t, t.TempDir(), `awk '{ print $39 }' /proc/self/stat`))
 	for range 16 {
-		loop := exec.CommandContext(t.Context(), "taskset", "-c", cpu, "bash", "-ec", "for ((;SECONDS<500;)); do :; done")
+		loop := exec.CommandContext(t.Context(), "taskset", "-c", cpu,
+			"bash", "-ec", "while ((SECONDS < 500)); do :; done")
 
 		// The kernel may divide the CPU among sessions, and each node has a session of its own.
 		loop.SysProcAttr = &syscall.SysProcAttr{Setsid: true}

@@ -65,7 +65,7 @@ func (r *Report) WriteText(w io.Writer) error {
 			row("", "writes waited %s for space, on any node", d.SpaceWait)
 		}
 		if d.SafeAge != nil {
-			row("", "the drained state was %s old at the end", d.SafeAge)
+			row("", "the saved snapshot was %s old at the end", d.SafeAge)
 		}
 	}
 	if n.Straggler != "" {

@@ -33,7 +33,7 @@ func describeJob(start time.Time) string {
 
 // salvageAdvice has the ends of sentences that tell the user how to save the data that the nodes have kept.
 type salvageAdvice struct {
-	Repeat string // to the job's destinations
+	Repeat   string // to the job's destinations
 	Relocate string // to new directories in place of the drains' destinations, if another job has taken one
 }
 
