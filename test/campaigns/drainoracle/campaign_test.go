@@ -114,7 +114,7 @@ func runPlans(t *testing.T, plans []plan) *summary {
 	bin := e2e.Build(t)
 	servers := map[string]*storage.Server{}
 	for _, p := range plans {
-		if servers[p.storage.Name] == nil {
+		if servers[p.storage.Name] == nil && !p.storage.IsLayer {
 			servers[p.storage.Name] = p.storage.Start(t)
 		}
 	}
@@ -140,7 +140,15 @@ func runPlans(t *testing.T, plans []plan) *summary {
 }
 
 func runPlan(t *testing.T, p plan, bin string, server *storage.Server, total *summary) {
-	r, err := execute(p, bin, server, total)
+	// A layer serves one series only, so that a full disk disturbs no other.
+	serve := func(dir string) *storage.Server {
+		if p.storage.IsLayer {
+			server = p.storage.StartOver(t, dir)
+		}
+		return server
+	}
+
+	r, err := execute(p, bin, serve, total)
 	if r.last == nil {
 		t.Fatal(err)
 	} else if err != nil {

@@ -137,7 +137,7 @@ func newPlan(seed uint64, kinds []storage.Kind) plan {
 }
 
 // canFill reports whether the destination is on the site's own disk, which a fault can fill.
-func (p plan) canFill() bool { return p.storage.Name == "tmpfs" }
+func (p plan) canFill() bool { return p.storage.Name == "tmpfs" || p.storage.IsLayer }
 
 func drawJob(seed uint64, canFill bool) jobPlan {
 	r := rand.New(rand.NewPCG(seed, 0))
@@ -168,6 +168,9 @@ func drawJob(seed uint64, canFill bool) jobPlan {
 		for count := pick(r, 1, 1, 2); len(p.faults) < count; {
 			// Without a majority of its hosts, a job only waits for its timeouts.
 			f := drawFault(r, p.launcher)
+			if canFill && r.IntN(4) == 0 { // few kinds of storage can have this fault
+				f = fault{Kind: jobfault.Kind{Action: jobfault.FillDestination}, duration: time.Second}
+			}
 			if !canFill && f.Action == jobfault.FillDestination || p.losesHost() && f.Action == jobfault.PowerOff {
 				continue
 			}

@@ -52,11 +52,11 @@ type runner struct {
 }
 
 // execute runs a plan with the binaries in bin, up to the first job with a violation. An error is a failure of the
-// harness.
-func execute(p plan, bin string, server *storage.Server, counts *summary) (_ result, err error) {
+// harness. serve returns the plan's storage, and gets a directory on the disk that a fault can fill.
+func execute(p plan, bin string, serve func(dir string) *storage.Server, counts *summary) (_ result, err error) {
 	// Each daemon allocates a reserve in proportion to its disk, which takes CPU time in memory.
 	cfg := hosts.Config{Hosts: numHosts, Bin: bin, DiskBytes: 512 << 20}
-	if server.IsS3 {
+	if p.storage.IsS3 {
 		cfg.Hosts++ // for the relay, which no fault must reach
 	}
 	site, err := hosts.Open(cfg)
@@ -75,6 +75,7 @@ func execute(p plan, bin string, server *storage.Server, counts *summary) (_ res
 	}
 	defer r.log.Close()
 
+	server := serve(site.Shared.Dir)
 	if err := r.createDestination(server); err != nil {
 		return result{}, err
 	}
@@ -99,7 +100,7 @@ func (r *runner) createDestination(server *storage.Server) (err error) {
 	if !server.IsS3 {
 		dir := path.Join(server.Direct, prefix)
 		r.location = path.Join(storage.HostDir, prefix)
-		if r.canFill() {
+		if r.canFill() && !server.IsLayer {
 			dir = r.site.Shared.Dir + "/results"
 			r.location = dir
 		}

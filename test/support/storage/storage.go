@@ -29,6 +29,9 @@ type Kind struct {
 	// LosesMarkers means that only the manifest, and so a restore, has the attributes of directories.
 	LosesMarkers bool
 
+	// IsLayer means that it only serves a local directory, which [Kind.StartOver] can choose.
+	IsLayer bool
+
 	start func(*Server)
 }
 
@@ -43,8 +46,8 @@ var kinds = []Kind{
 	{Name: "ext4", start: (*Server).startExt4},
 	{Name: "moosefs", start: (*Server).startMooseFS, Limits: unsignedSeconds},
 	{Name: "minio-versioned", start: (*Server).startVersionedMinIO, IsS3: true},
-	{Name: "sshfs", start: func(s *Server) { s.startSSHFS("no") }, Limits: sshfsLimits},
-	{Name: "bindfs", start: (*Server).startBindFS},
+	{Name: "sshfs", start: func(s *Server) { s.startSSHFS("no") }, Limits: sshfsLimits, IsLayer: true},
+	{Name: "bindfs", start: (*Server).startBindFS, IsLayer: true},
 	{Name: "seaweedfs", start: (*Server).startSeaweedFS, IsS3: true, LosesMarkers: true},
 	{Name: "sshfs-cached", start: func(s *Server) { s.startSSHFS("yes") }, Refusal: "dir_cache=no"},
 	{Name: "rclone", start: (*Server).startRclone, IsS3: true, Refusal: "use a server that supports this"},
@@ -88,12 +91,15 @@ type Server struct {
 }
 
 // Start runs the storage until the test ends. For S3, it exports the credentials.
-func (k Kind) Start(t *testing.T) *Server {
+func (k Kind) Start(t *testing.T) *Server { return k.StartOver(t, "") }
+
+// StartOver is Start for a layer that is to serve an existing directory, such as one on a disk that can be filled.
+func (k Kind) StartOver(t *testing.T, files string) *Server {
 	sandbox.NeedRoot(t, "mount file systems")
 
 	// The directories of t.TempDir are closed to other users.
 	dir, err := os.MkdirTemp("", k.Name)
-	s := &Server{Kind: k, t: t, dir: dir}
+	s := &Server{Kind: k, Direct: files, t: t, dir: dir}
 	s.must(err)
 	s.must(os.Chmod(dir, 0o755))
 	t.Cleanup(func() { _ = os.RemoveAll(dir) }) // the sandbox reports what is left
