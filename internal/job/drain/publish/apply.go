@@ -45,6 +45,8 @@ func (t *txn) apply(ctx context.Context) error {
 		return nil
 	}
 
+	defer t.reportLateRequests(ctx)
+
 	t.index()
 	t.learnLimits(ctx)
 	if err := t.start(ctx); errors.Is(err, errNoReverseSet) {

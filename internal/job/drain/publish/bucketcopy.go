@@ -273,6 +273,7 @@ func (b *bucket) changeIfUnchanged(
 	}
 
 	err := request(conditional)
+	t.requests.add(name)
 	switch findStatus(err) {
 	case http.StatusConflict:
 		return errRaced
@@ -289,5 +290,6 @@ func (b *bucket) changeIfUnchanged(
 	}
 
 	// The condition holds, so the server does not understand it. That check is then all that can be done.
+	defer t.requests.add(name)
 	return request(ctx)
 }

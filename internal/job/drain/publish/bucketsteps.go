@@ -235,6 +235,7 @@ func (b *bucket) removeDir(ctx context.Context, t *txn, name string) error {
 	if err := t.checkHeld(ctx); err != nil {
 		return err
 	}
+	defer t.requests.add(name)
 	return ignoreMissing(b.delete(ctx, marker))
 }
 
@@ -309,6 +310,7 @@ func (b *bucket) finishDir(ctx context.Context, t *txn, d *dirStep, name string)
 		return err
 	}
 
+	defer t.requests.add(name)
 	if setsAttrs {
 		_, err = b.store.Put(ctx, store.Entry{Path: name, Mode: d.New.Mode, Mtime: d.New.Mtime}, nil)
 	} else {

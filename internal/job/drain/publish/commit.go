@@ -43,6 +43,8 @@ type txn struct {
 
 	mu        sync.Mutex
 	conflicts []Conflict
+
+	requests requestLog
 }
 
 func newTxn(d *Dest, it item) *txn {
@@ -84,7 +86,15 @@ const (
 )
 
 // checkHeld returns ErrSuperseded if another process has taken the transaction.
-func (t *txn) checkHeld(ctx context.Context) error { return checkItem(ctx, t.backend, t.item) }
+func (t *txn) checkHeld(ctx context.Context) error {
+	// The check vouches only for the requests that have ended before it begins.
+	ended := t.requests.count()
+	err := checkItem(ctx, t.backend, t.item)
+	if err == nil {
+		t.requests.confirm(ended)
+	}
+	return err
+}
 
 func checkItem(ctx context.Context, b backend, it item) error {
 	exists, err := b.has(ctx, it)

@@ -238,6 +238,7 @@ func TestS3(t *testing.T) {
 	t.Run("markers", testRefusedMarkers)
 	t.Run("limited", testLimitedServer)
 	t.Run("late error", testLateErrorOfCopy)
+	t.Run("late request", testLateRequest)
 	t.Run("survivors", testSurvivorsOfLiveJob)
 	t.Run("lock files", func(t *testing.T) { testLockFiles(t, inS3) })
 	t.Run("copied area", func(t *testing.T) {
@@ -314,6 +315,31 @@ func testLateErrorOfCopy(t *testing.T) {
 
 	j.publish(parseModel("a=1"), "")
 	s.expectFiles("a=1")
+}
+
+// A deletion arrives after another job has taken over and stored the same contents again, so its condition holds.
+func testLateRequest(t *testing.T) {
+	s := newSite(t, inS3)
+	paused := s.drain("paused")
+	paused.publish(parseModel("a=1 b=2"), "")
+
+	var warnings []string
+	paused.Dest.warn = func(line string) { warnings = append(warnings, line) }
+	paused.setHook(func(op operation) error {
+		if op.path == "a" {
+			next := s.drain("next")
+			next.restore(parseModel("b=3"))
+			next.publish(parseModel("a=1 b=3"), "")
+		}
+		return nil
+	})
+
+	_, err := commitAll(parseModel("b=3"), "", paused)
+	expectError(t, err, ErrSuperseded)
+	s.expectFiles("b=3")
+	if len(warnings) != 1 || !strings.HasSuffix(warnings[0], "check 'a'") {
+		t.Errorf("the warnings are %q, want one that names only the deleted object", warnings)
+	}
 }
 
 // A user runs a recovery during the last round, whose commit then discards the staged files.
