@@ -42,6 +42,29 @@ func TestDeletedPrefixesStayDeleted(t *testing.T) {
 	t.Setenv("AWS_ENDPOINT_URL", endpoint)
 	mustSucceed(t, s3.EnableVersioning(t.Context(), s3server.Bucket))
 	t.Run("versioned", testDeletedPrefixes)
+	t.Run("hidden", testHiddenDirectory)
+}
+
+// The server lists nothing in a directory that has taken the name of a file.
+func testHiddenDirectory(t *testing.T) {
+	const dst = stageBucket + "hidden"
+	j := newLocalJob(t)
+	output := j.runScript(0, "--drain "+dst+":/out", `cd out; echo >turns; benchfs drain wait
+		rm turns; mkdir -p turns/sub; echo 1 >turns/f; echo 2 >turns/sub/g`)
+	if strings.Contains(output, "no longer has") {
+		t.Errorf("the job took its hidden files for missing:\n%s", output)
+	}
+
+	for _, output := range []string{
+		j.runScript(1, "--stage-in "+dst+":/in", "true"),
+		j.runScript(0, "--attach "+dst+":/in", "! ls in/turns"),
+	} {
+		for _, want := range []string{"MinIO with versioning", `all versions of the object "hidden/turns"`} {
+			if !strings.Contains(output, want) {
+				t.Errorf("the output lacks %q:\n%s", want, output)
+			}
+		}
+	}
 }
 
 func testDeletedPrefixes(t *testing.T) {

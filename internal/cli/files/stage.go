@@ -107,6 +107,9 @@ func stageIn(ctx context.Context, a *app.App, fsys *client.FS, specs []stage.Spe
 		bar, stop := startCopyProgress(ctx, a, "stage")
 		p, err := stage.Run(ctx, fsys, spec, nil, bar.update)
 		stop()
+		if err == nil && spec.IsS3() {
+			_ = stage.Check(ctx, spec, func(text string) { a.Warn(text) }) // the copy has shown that it is readable
+		}
 		summaries = append(summaries, reportStage(a, spec, start, p, err))
 		if ctx.Err() != nil {
 			break

@@ -107,6 +107,7 @@ func (v *attachCmd) serve(ctx context.Context, spec stage.Spec, parent *daemoniz
 	if err != nil {
 		return err
 	}
+	source.Source.WarnOfHiddenObjects(ctx, func(text string) { v.Warn(text) })
 
 	// All else that can fail precedes Publish, so that an error leaves no directory that nothing serves.
 	fsys, err := v.DialLeader(ctx)

@@ -52,6 +52,8 @@ func (j *Job) checkArguments(ctx context.Context, dirs ...string) error {
 		return err
 	}
 
+	warn := func(line string) { fmt.Fprintln(j.Log, "benchfs:", line) }
+
 	// The rest contacts the sources and destinations, which may take a while.
 	// Planning an attachment also checks its source, so it needs no stage.Check. provideData uses the result later.
 	for _, spec := range j.Attach {
@@ -59,11 +61,11 @@ func (j *Job) checkArguments(ctx context.Context, dirs ...string) error {
 		if err != nil {
 			return err
 		}
+		a.Source.WarnOfHiddenObjects(ctx, warn)
 		j.sources = append(j.sources, a)
 	}
 
 	// stage.Check creates a missing destination. specs has the sources first, so a mistyped one fails before that.
-	warn := func(line string) { fmt.Fprintln(j.Log, "benchfs:", line) }
 	for _, spec := range specs {
 		if err := stage.Check(ctx, spec, warn); err != nil {
 			return err

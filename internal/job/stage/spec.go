@@ -181,18 +181,26 @@ func (s Spec) WrapError(err error) error {
 }
 
 // Check verifies that the external side of s can be read or, if s.Out is set, written. It creates a missing destination
-// directory. warn gets a line about what a destination cannot keep. A drain's directory must not change yet, so the
+// directory. warn gets a line about each limit of the storage. A drain's directory must not change yet, so the
 // drain completes that check once it has its work area.
 func Check(ctx context.Context, s Spec, warn func(string)) (err error) {
 	switch {
 	case !s.Out:
-		_, _, err = access.LocateSource(ctx, s.External)
+		err = checkSource(ctx, s, warn)
 	case s.Drain && !s.IsS3():
 		err = checkDrainDir(s.External)
 	default:
 		err = checkDestination(ctx, s, warn)
 	}
 	return s.AddHint(s.WrapError(err))
+}
+
+func checkSource(ctx context.Context, s Spec, warn func(string)) error {
+	location, only, err := access.LocateSource(ctx, s.External)
+	if err == nil && only == "" {
+		warnOfHiddenObjects(ctx, location, warn)
+	}
+	return err
 }
 
 func checkDestination(ctx context.Context, s Spec, warn func(string)) error {
@@ -205,6 +213,10 @@ func checkDestination(ctx context.Context, s Spec, warn func(string)) error {
 		return err
 	}
 	defer dst.Close()
+
+	if s.Drain {
+		warnOfHiddenObjects(ctx, location, warn)
+	}
 
 	dir := "."
 	if s.IsS3() {

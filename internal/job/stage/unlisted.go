@@ -7,8 +7,30 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/s3"
 )
+
+// WarnOfHiddenObjects tells the user if the listings of a source may be incomplete. Nothing shows whether they are,
+// unless the affected directory has a marker.
+func (p SourcePlan) WarnOfHiddenObjects(ctx context.Context, warn func(string)) {
+	if p.Route.Only == "" {
+		warnOfHiddenObjects(ctx, p.Route.Source, warn)
+	}
+}
+
+func warnOfHiddenObjects(ctx context.Context, l store.Location, warn func(string)) {
+	if !l.IsS3() {
+		return
+	}
+
+	bucket, err := new(s3.Clients).Open(l, store.Options{})
+	if err == nil && bucket.MayHideObjects(ctx) {
+		warn(filetree.Quote(l.String()) + ": MinIO with versioning does not list a directory whose name was once " +
+			"a file's, so BenchFS misses what other programs put there; delete all versions of any such file")
+	}
+}
 
 // concurrentLookups hides the round trips of addUnlisted.
 const concurrentLookups = 32

@@ -28,6 +28,7 @@ var permanentErrnos = []syscall.Errno{
 var (
 	ErrWrongRange   = errors.New("the server did not return the requested range")
 	ErrUnrelatedKey = errors.New("listing has the unrelated key")
+	ErrUnlistable   = errors.New("the server cannot list this directory")
 )
 
 // IsPermanent reports whether waiting cannot help a read that has failed with err. An unknown error may pass.
@@ -44,7 +45,7 @@ func IsPermanent(err error) bool {
 
 	errno, _ := errors.AsType[syscall.Errno](err)
 	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](err)
-	isViolation := errors.Is(err, ErrWrongRange) || errors.Is(err, ErrUnrelatedKey)
+	isViolation := errors.Is(err, ErrWrongRange) || errors.Is(err, ErrUnrelatedKey) || errors.Is(err, ErrUnlistable)
 	return IsStale(err) || IsDenied(err) || isUntrusted || isViolation || slices.Contains(permanentErrnos, errno)
 }
 

@@ -3,7 +3,6 @@ package publish
 import (
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"strings"
 	"sync"
@@ -66,6 +65,6 @@ func (t *txn) reportLateRequests(ctx context.Context) {
 	for i, name := range names {
 		names[i] = filetree.Quote(name)
 	}
-	t.dest.warn(fmt.Sprintf("%s was taken over while requests of this job were under way, which may have replaced "+
-		"or deleted newer results; check %s", filetree.Quote(t.dest.location.String()), strings.Join(names, ", ")))
+	t.dest.warn("requests of this job were under way during the takeover, and may have replaced or deleted " +
+		"newer results; check " + strings.Join(names, ", "))
 }

@@ -11,10 +11,12 @@ import (
 	"sync"
 
 	"github.com/dustin/go-humanize/english"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/s3"
 	"github.com/benchfs/benchfs/internal/volume/snapshot"
 )
 
@@ -177,5 +179,42 @@ func (o *output) listVanished(ctx context.Context) (map[string]bool, error) {
 			vanished[name] = true
 		}
 	}
+	if err := o.excludeHidden(ctx, vanished); err != nil {
+		return nil, err
+	}
 	return vanished, nil
+}
+
+// excludeHidden removes from vanished what a bucket has, but does not list.
+func (o *output) excludeHidden(ctx context.Context, vanished map[string]bool) error {
+	if len(vanished) == 0 || !o.location.IsS3() {
+		return nil
+	}
+	bucket, err := new(s3.Clients).Open(o.location, store.Options{})
+	if err != nil || !bucket.MayHideObjects(ctx) {
+		return err
+	}
+
+	var mu sync.Mutex // guards vanished
+	var lookups errgroup.Group
+	lookups.SetLimit(concurrentRequests)
+	for _, name := range slices.Collect(maps.Keys(vanished)) {
+		stat := bucket.Stat
+		if o.planner.Find(name).IsDir {
+			stat = bucket.StatDir
+		}
+
+		lookups.Go(func() error {
+			// After any error the path is copied again, which is the safe choice.
+			_, err := stat(ctx, store.Escape(name))
+
+			mu.Lock()
+			defer mu.Unlock()
+			for found := name; err == nil && vanished[found]; found = path.Dir(found) {
+				delete(vanished, found)
+			}
+			return ctx.Err()
+		})
+	}
+	return lookups.Wait()
 }

@@ -74,8 +74,11 @@ func (b *Bucket) ListComplete(
 
 func (r *dirReader) list(ctx context.Context, visit func([]store.Entry), retry func(error) bool) error {
 	isEmpty := true
+	hasEntries := false
+	isEntry := func(o object) bool { return o.Key != r.bucket.dirPrefix(r.dir) }
 	err := r.bucket.listBatches(ctx, r.dir, retry, func(batch []object) error {
 		isEmpty = isEmpty && len(batch) == 0
+		hasEntries = hasEntries || slices.ContainsFunc(batch, isEntry)
 		for {
 			entries, err := r.read(ctx, batch)
 			if err == nil {
@@ -87,10 +90,13 @@ func (r *dirReader) list(ctx context.Context, visit func([]store.Entry), retry f
 			}
 		}
 	})
-	if err == nil && isEmpty && r.bucket.options.FolderMarkers {
+	if err != nil || hasEntries || !r.bucket.options.FolderMarkers {
+		return err
+	}
+	if isEmpty {
 		return r.bucket.checkEmptyDir(ctx, r.dir)
 	}
-	return err
+	return r.bucket.checkListable(ctx, r.dir)
 }
 
 // checkEmptyDir fails if a directory of a source has no keys because it has vanished. One that is really empty still
