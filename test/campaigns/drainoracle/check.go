@@ -127,6 +127,9 @@ func (e *evidence) prepare(s sample) *comparison {
 			continue
 		}
 		c.dirMtimes = append(c.dirMtimes, ed.dirMtime)
+		if e.storage.Limits.Has(store.NoExactMtimes) { // an undo can put back only what its client has seen
+			c.dirMtimes = append(c.dirMtimes, ed.dirMtime-ed.dirMtime%int64(time.Second))
+		}
 
 		isKept := false
 		for name, got := range s.tree {
