@@ -191,7 +191,12 @@ func (t *txn) extendSet(ctx context.Context) error {
 		}
 		s.addFile(f)
 	}
-	for _, d := range t.Dirs {
+
+	dirs, err := t.listOldDirs(ctx, recorded)
+	if err != nil {
+		return err
+	}
+	for _, d := range dirs {
 		if d.Existed || d.Create && !t.isRecopy(d.Path) {
 			s.addDir(d)
 		}
@@ -204,6 +209,26 @@ func (t *txn) extendSet(ctx context.Context) error {
 	s.Last = t.item.id
 	s.InS3 = t.dest.location.IsS3()
 	return t.saveSet(ctx, s)
+}
+
+// listOldDirs returns t.Dirs with the old attributes that a restore would have given them. Where a server keeps none in
+// its markers, only the manifest has them, and an undo would otherwise replace them with defaults.
+func (t *txn) listOldDirs(ctx context.Context, recorded manifest.Manifest) ([]dirStep, error) {
+	dirs := slices.Clone(t.Dirs)
+	return dirs, forEach(ctx, len(dirs), func(i int) error {
+		d := &dirs[i]
+		e := recorded[d.Path]
+		if t.tree != nil || !d.Existed || !e.Mode.IsDir() || e.Mtime == d.Old.Mtime {
+			return nil
+		}
+
+		found, err := t.statDir(ctx, d.Path)
+		if found.isDir() && found.Implied {
+			d.Old.Mode = e.Mode
+			d.Old.Mtime = e.Mtime
+		}
+		return err
+	})
 }
 
 // planOldVersions takes what is at the path of each step. It does no I/O.
