@@ -1,7 +1,6 @@
 package storage
 
 import (
-	"cmp"
 	"fmt"
 	"os"
 	"slices"
@@ -47,13 +46,17 @@ func (s *Server) startExt4() {
 }
 
 func (s *Server) startBindFS() {
-	s.Direct = cmp.Or(s.Direct, s.makeDir("files"))
+	if s.Direct == "" {
+		s.Direct = s.makeDir("files")
+	}
 	s.mountClients("bindfs -f -o attr_timeout=600 " + s.Direct)
 }
 
 // startSSHFS connects each client to OpenSSH's SFTP server, which runs as the user. It leaves out only the encryption.
 func (s *Server) startSSHFS(dirCache string) {
-	s.Direct = cmp.Or(s.Direct, s.makeDir("files"))
+	if s.Direct == "" {
+		s.Direct = s.makeDir("files")
+	}
 	s.run(fmt.Sprintf(`server=$(ls /usr/lib/openssh/sftp-server)
 		printf '#!/bin/sh\nexec setpriv --reuid %d --regid %[1]d --clear-groups %%s\n' $server >ssh
 		chmod +x ssh`, sandbox.UserID))
