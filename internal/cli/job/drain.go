@@ -226,7 +226,10 @@ func undo(ctx context.Context, a *app.App, arg, id string) error {
 	if err != nil {
 		hint := "Fix the cause, and run 'benchfs drain recover' before you try again."
 		if errors.Is(err, publish.ErrNotKept) {
-			hint = "'benchfs drain kept' lists the old versions. A later job that succeeds removes them."
+			hint = "'benchfs drain kept' lists the old versions. A later job that succeeds removes them.\n" +
+				"Only the user who ran the job can undo it."
+		} else if errors.Is(err, publish.ErrNested) {
+			hint = "Nothing has been undone. Try again when that job has ended."
 		}
 		return app.WithHint(fmt.Errorf("undo in %s: %w", filetree.Quote(top), err), hint)
 	}
@@ -282,7 +285,8 @@ func reportConflicts(a *app.App, top string, conflicts []publish.Conflict) []con
 		if c.IsOvertaken {
 			outcome = "it is left as it is, and the job's version is " + filetree.Quote(out.SavedAs)
 		}
-		a.Warn(fmt.Sprintf("conflict: %s was changed outside the job; %s", filetree.Quote(out.Path), outcome))
+		a.Warn(fmt.Sprintf("conflict: %s was changed by a later job or another program; %s",
+			filetree.Quote(out.Path), outcome))
 		all = append(all, out)
 	}
 	return all

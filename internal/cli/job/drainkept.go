@@ -89,7 +89,7 @@ func showKept(ctx context.Context, a *app.App, arg string, ids []string, remove 
 	case a.JSON:
 		return app.PrintJSON(a.Out, entries)
 	case len(entries) == 0:
-		a.Printf("%s has no old versions and no survivors\n", a.Printable(top))
+		a.Printf("%s has no old versions and no survivors of yours\n", a.Printable(top))
 		return nil
 	case remove:
 		a.Printf("Removed:\n")

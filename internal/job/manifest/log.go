@@ -20,6 +20,10 @@ type File struct {
 	Name  string
 	Size  int64 // in bytes
 	Mtime posix.Time
+
+	// IsDeleted marks an empty object in S3, since credentials that cannot delete an object empty it instead.
+	// In a directory, an empty file is corrupt.
+	IsDeleted bool
 }
 
 // Reader is the work area in which a manifest is stored.
@@ -71,9 +75,9 @@ func listSegments(ctx context.Context, r Reader) (live, obsolete []segment, _ er
 
 	var all []segment
 	for _, f := range files {
-		// Credentials that cannot delete an object empty it instead. In a directory, a file ends with a tilde until it
-		// is complete. A drain that has left one has been fenced, but a stage-out may still be writing.
-		if m := segmentPattern.FindStringSubmatch(f.Name); m != nil && f.Size > 0 {
+		// In a directory, a file ends with a tilde until it is complete. A drain that has left one has been fenced,
+		// but a stage-out may still be writing.
+		if m := segmentPattern.FindStringSubmatch(f.Name); m != nil && !f.IsDeleted {
 			s := segment{File: f, kind: Kind(m[1]), writer: m[4]}
 			s.first, _ = strconv.ParseUint(m[2], 10, 64) // the pattern has matched
 			s.last, _ = strconv.ParseUint(m[3], 10, 64)
@@ -112,7 +116,7 @@ func (s *segment) read(ctx context.Context, r Reader) (_ Change, err error) {
 			return Change{}, err
 		}
 	}
-	if len(data) == 0 {
+	if len(data) == 0 && s.Size > 0 {
 		return Change{}, errVanished
 	}
 

@@ -206,3 +206,35 @@ func TestListUnlisted(t *testing.T) {
 		t.Errorf("got %s", got)
 	}
 }
+
+func TestEmptySegmentIsCorruptUnlessReplaced(t *testing.T) {
+	area := &memory{files: map[string][]byte{"manifest.drain.0.0.a": nil}}
+	if _, err := Read(t.Context(), area, Drained); !errors.Is(err, ErrCorrupt) {
+		t.Errorf("Read returned %v", err)
+	}
+
+	data, err := Encode(Change{})
+	must(t, err)
+	area.files["manifest.drain.0.1.a"] = data
+	_, err = Read(t.Context(), area, Drained)
+	must(t, err)
+}
+
+func TestListAlteredByCopy(t *testing.T) {
+	m := Manifest{
+		"plain": {Mode: 0o644}, "program": {Mode: 0o755}, "edited": {Mode: 0o755, Size: 1},
+		"symlink": {Mode: fs.ModeSymlink}, "linked": {Mode: 0o644, LinkGroup: "g"},
+	}
+	restored := Manifest{}
+	for name := range m {
+		restored[name] = Entry{Mode: 0o644, Version: "copied"}
+	}
+	if got := fmt.Sprint(m.ListAlteredByCopy(restored)); got != "[linked program symlink]" {
+		t.Errorf("got %s for a copy", got)
+	}
+
+	restored["plain"] = m["plain"]
+	if got := m.ListAlteredByCopy(restored); got != nil {
+		t.Errorf("got %s for the original", got)
+	}
+}

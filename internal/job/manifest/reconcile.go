@@ -70,3 +70,25 @@ func (m Manifest) ListUnlisted(isListed func(path string) bool) (hidden, missing
 		return isGone[name]
 	}), missing
 }
+
+// ListAlteredByCopy returns the sorted files whose type, permissions or hard links were lost when the destination was
+// copied. restored is what a job sees there now. The destination counts as a copy if no file has kept its version.
+func (m Manifest) ListAlteredByCopy(restored Manifest) (altered []string) {
+	for name, old := range m {
+		now, exists := restored[name]
+		if !exists || old.Mode.IsDir() || !now.Mode.IsRegular() {
+			continue
+		}
+		if now.Version == old.Version {
+			return nil
+		}
+
+		isEdited := old.Mode.IsRegular() && now.Size != old.Size
+		hasLostLinks := old.LinkGroup != "" && now.LinkGroup == ""
+		if !isEdited && (now.Mode != old.Mode || hasLostLinks) {
+			altered = append(altered, name)
+		}
+	}
+	slices.Sort(altered)
+	return altered
+}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"path"
 	"slices"
 	"strings"
@@ -215,6 +216,36 @@ func (d *Dest) CheckInner(ctx context.Context, dir string) (r Recovery, hasArea 
 	r, err = Recover(ctx, location, d.peers...)
 	r.Unfinished = 0 // what the killed job had not committed is no concern of this one
 	return r, true, err
+}
+
+// checkNestedUndo returns [ErrNested] if a running job drains to a directory above d, or to one below d in which the
+// undo of s changes something. Like a plain stage-out itself, its undo may run beside any drain.
+func (d *Dest) checkNestedUndo(ctx context.Context, s *set) error {
+	if !s.item.job.isDrain() {
+		return nil
+	}
+	if err := d.checkAncestors(ctx); err != nil {
+		return err
+	}
+
+	isChanged := map[string]bool{}
+	addWithParents := func(dir string) {
+		for ; dir != "." && !isChanged[dir]; dir = path.Dir(dir) {
+			isChanged[dir] = true
+		}
+	}
+	for name := range s.Files {
+		addWithParents(path.Dir(name))
+	}
+	for dir := range s.Dirs {
+		addWithParents(dir)
+	}
+
+	dirs := slices.Sorted(maps.Keys(isChanged))
+	return forEach(ctx, len(dirs), func(i int) error {
+		_, _, err := d.CheckInner(ctx, dirs[i])
+		return err
+	})
 }
 
 func ignoreDenied(err error) error {

@@ -58,3 +58,34 @@ func testNested(t *testing.T, k kind) {
 	}
 	must(t, third.CheckOwner(third.ctx))
 }
+
+func TestUndoIsRefusedAroundAndInsideRunningDrain(t *testing.T) {
+	defer func(old time.Duration) { treeWatchPeriod = old }(treeWatchPeriod)
+	treeWatchPeriod = 300 * time.Millisecond
+
+	outer := newSite(t, local)
+	inner := *outer
+	inner.location.Path += "/run"
+	expectRefusal := func(undone, running *site) {
+		j := running.open(Options{Job: "running", Exclusive: true})
+		stop := watch(t, j.Dest)
+		_, err := Undo(j.ctx, undone.location, "")
+		stop()
+		expectError(t, err, ErrNested)
+
+		must(t, j.Close(j.ctx, false))
+		_, err = Undo(j.ctx, undone.location, "")
+		must(t, err)
+	}
+	fail := func(s *site, before, after string) {
+		j := s.open(Options{Job: "failed", Exclusive: true})
+		j.publish(parseModel(before), "")
+		j.publish(parseModel(after), "set")
+		must(t, j.Close(j.ctx, false))
+	}
+
+	fail(outer, "run/a=1", "run/a=2")
+	expectRefusal(outer, &inner)
+	fail(&inner, "b=1", "b=2")
+	expectRefusal(&inner, outer)
+}

@@ -28,7 +28,8 @@ type Undone struct {
 
 // Undo brings back what a set has replaced or removed, and removes what it has added. It destroys nothing, since it
 // keeps a set of its own. An empty id means the newest set of a job. If the set is a drain's, a drain that is running
-// there stops with [ErrSuperseded]. Undo returns [ErrNotKept] if there is no such set.
+// there stops with [ErrSuperseded]. Undo returns [ErrNotKept] if there is no such set, and [ErrNested] if it would
+// change the files of a drain that is running above or below.
 func Undo(ctx context.Context, location store.Location, id string) (Undone, error) {
 	d, items, err := attach(ctx, location)
 	if err != nil {
@@ -57,6 +58,9 @@ func (d *Dest) undo(ctx context.Context, items []item, id string) (Undone, error
 	// The sets are read again, since the eviction may have completed a transaction of one.
 	s, err := d.loadSince(ctx, chosen)
 	if err != nil {
+		return Undone{}, d.wrap(err)
+	}
+	if err := d.checkNestedUndo(ctx, s); err != nil {
 		return Undone{}, d.wrap(err)
 	}
 	lost, err := d.findOldContents(ctx, s)

@@ -104,6 +104,11 @@ func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Pro
 		}
 	}
 	e.checkRestoredLinks(o, restored)
+	if altered := recorded.ListAlteredByCopy(restored); len(altered) > 0 {
+		e.options.Warn(fmt.Sprintf("%s has %s whose links or permissions are not as they were saved, such as %s; "+
+			"if you have copied it, repair those files or use the original",
+			o.quotePath("."), english.Plural(len(altered), "file", "files"), quoteSome(altered)))
+	}
 
 	// A job may be started in order to free space at a full destination.
 	err = o.dest.ReplaceManifest(ctx, slices.Collect(maps.Values(restored)))

@@ -50,7 +50,9 @@ func (r *manifestReader) List(ctx context.Context) ([]manifest.File, error) {
 		if o.Err != nil {
 			return nil, o.Err
 		}
-		files = append(files, manifest.File{Name: path.Base(o.Key), Size: o.Size, Mtime: posix.TimeOf(o.LastModified)})
+		files = append(files, manifest.File{
+			Name: path.Base(o.Key), Size: o.Size, Mtime: posix.TimeOf(o.LastModified), IsDeleted: o.Size == 0,
+		})
 	}
 	return files, ctx.Err() // the iterator ends silently when canceled
 }
