@@ -239,6 +239,10 @@ func undo(ctx context.Context, a *app.App, arg, id string) error {
 		a.Warn("the job's earliest old versions had been removed to make room, " +
 			"so this goes back only to a state from after its failure")
 	}
+	if u.HasGap {
+		a.Warn("the old versions of some later jobs are no longer kept, so files that those jobs have added " +
+			"or changed may remain; check the destination before you resume")
+	}
 	lost := []string{}
 	for _, name := range u.Lost {
 		name = store.JoinAddress(top, name)

@@ -82,6 +82,10 @@ func showKept(ctx context.Context, a *app.App, arg string, ids []string, remove 
 		if k.IsSurvivors {
 			e.Kind = "survivors"
 		}
+		if k.IsCorrupt {
+			a.Warn("the index of " + filetree.Quote(e.Path) + " is corrupt, " +
+				"so its size is unknown and no undo can use it")
+		}
 		entries = append(entries, e)
 	}
 

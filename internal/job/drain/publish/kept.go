@@ -9,6 +9,8 @@ import (
 	"strings"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/store/access"
 )
@@ -21,12 +23,14 @@ type Kept struct {
 	Time        time.Time
 	Bytes       int64
 	HasReplaced bool // the set's transactions have done more than add files
+	IsCorrupt   bool // the set's index is unreadable, so Bytes is unknown and no undo is possible
 
 	item item
 }
 
 func (s *set) describe() Kept {
 	k := Kept{ID: s.item.id, Path: s.item.dir(), Time: time.Unix(0, parseTime(s.First)), item: s.item}
+	k.IsCorrupt = s.isCorrupt
 	for _, f := range s.Files {
 		k.HasReplaced = k.HasReplaced || f.Appended || f.Copy.Path != ""
 		if f.Copy.Path != "" {
@@ -36,7 +40,7 @@ func (s *set) describe() Kept {
 	return k
 }
 
-// loadSets returns this user's sets among items, oldest first. One without a readable index has no transactions.
+// loadSets returns this user's sets among items, oldest first. One without an index has no transactions.
 func (d *Dest) loadSets(ctx context.Context, items []item) (sets []*set, _ error) {
 	for _, it := range items {
 		if it.role != roleSet || it.foreign {
@@ -44,7 +48,10 @@ func (d *Dest) loadSets(ctx context.Context, items []item) (sets []*set, _ error
 		}
 
 		s, err := loadSet(ctx, d.backend, it)
-		if err != nil && !errors.Is(err, errCorrupt) {
+		if errors.Is(err, errCorrupt) || err == nil && s.First == "" {
+			s, err = d.examineUnreadable(ctx, it, err != nil)
+		}
+		if err != nil {
 			return nil, err
 		}
 		d.clock = max(d.clock, parseTime(s.Last))
@@ -53,6 +60,22 @@ func (d *Dest) loadSets(ctx context.Context, items []item) (sets []*set, _ error
 
 	slices.SortFunc(sets, func(a, b *set) int { return cmp.Compare(a.First, b.First) })
 	return sets, nil
+}
+
+// examineUnreadable tells a set whose index is corrupt or empty from one that is half created or half removed, and
+// therefore has none.
+func (d *Dest) examineUnreadable(ctx context.Context, it item, isCorrupt bool) (*set, error) {
+	s := newSet(it)
+	index, err := d.backend.stat(ctx, s.locateIndex())
+	if index == nil || index.Size > 0 && !isCorrupt {
+		return s, err
+	}
+
+	// The item was last written by a transaction of the set, so its mtime places the set among the others.
+	found, err := d.backend.stat(ctx, it.path())
+	s.First = fmt.Sprintf("%016x", cmp.Or(found, index).Mtime)
+	s.isCorrupt = true
+	return s, err
 }
 
 func describeSets(sets []*set) (kept []Kept) {
@@ -172,6 +195,9 @@ func (d *Dest) Expire(ctx context.Context, succeeded bool) error {
 		if err := d.removeKept(ctx, s.item); err != nil {
 			return d.wrap(err)
 		}
+		if k := s.describe(); k.Bytes > 0 || k.IsCorrupt {
+			d.warn("the old versions that were kept as " + k.ID + " have expired and are removed")
+		}
 	}
 
 	// The next drain does the lost work again. No job replaces the survivors of a plain stage-out.
@@ -200,11 +226,33 @@ func (d *Dest) hasReplacement(ctx context.Context, s *set) bool {
 
 // MakeRoom is for a full destination. It removes survivors and old versions until it has freed the given bytes, or at
 // least one directory, and warns of each. It reports whether it has removed any.
-func (d *Dest) MakeRoom(ctx context.Context, bytes int64) bool { return d.makeRoom(ctx, bytes, item{}) }
+func (d *Dest) MakeRoom(ctx context.Context, bytes int64) bool {
+	return d.makeRoom(ctx, demand{bytes: bytes})
+}
 
-// makeRoom is MakeRoom. If the room is for a set, that stays, and so does the earliest version of each file.
-func (d *Dest) makeRoom(ctx context.Context, bytes int64, forSet item) (hasRemoved bool) {
-	sets, victims, err := d.loadKept(ctx, func(it item) bool { return d.mayRemove(it) && it != forSet })
+// MakeRoomForFiles is MakeRoom for files of the given total size, which did not fit. If they would not fit anyway, it
+// spares the sets that are the most likely to have a good checkpoint.
+func (d *Dest) MakeRoomForFiles(ctx context.Context, size int64) bool {
+	// Some space was left, and a set that goes needlessly may have the last good checkpoint. A retry asks again.
+	need := demand{bytes: size / 2}
+
+	// A quota may allow less than the file system has free, but never more. A bucket does not tell.
+	var st unix.Statfs_t
+	if tr, ok := d.backend.(*tree); ok && unix.Fstatfs(int(tr.top.Fd()), &st) == nil && st.Blocks > 0 {
+		need.shortfall = size - int64(min(st.Bfree*uint64(st.Bsize), uint64(size)))
+	}
+	return d.makeRoom(ctx, need)
+}
+
+// demand is a request for room.
+type demand struct {
+	bytes     int64 // to free in this attempt
+	shortfall int64 // freeing less than this in total is known not to help
+	forSet    item  // if the room is for a set, that stays, and so do the guarded ones
+}
+
+func (d *Dest) makeRoom(ctx context.Context, need demand) (hasRemoved bool) {
+	sets, victims, err := d.loadKept(ctx, func(it item) bool { return d.mayRemove(it) && it != need.forSet })
 	if err != nil {
 		return false // the caller reports the lack of space
 	}
@@ -214,8 +262,10 @@ func (d *Dest) makeRoom(ctx context.Context, bytes int64, forSet item) (hasRemov
 		sets = nil
 	}
 
+	isHopeless := !mayFree(append(describeSets(sets), victims...), need.shortfall)
+
 	// Survivors go first, since they are only a part of a state.
-	for _, s := range orderRemovals(sets, forSet != item{}) {
+	for _, s := range orderRemovals(sets, isHopeless || need.forSet != item{}) {
 		victims = append(victims, s.describe())
 	}
 
@@ -231,8 +281,8 @@ func (d *Dest) makeRoom(ctx context.Context, bytes int64, forSet item) (hasRemov
 		d.warn("the destination is full; removed " + what + " to make room for new results")
 
 		hasRemoved = true
-		bytes -= k.Bytes
-		if bytes <= 0 {
+		need.bytes -= k.Bytes
+		if need.bytes <= 0 {
 			break
 		}
 	}

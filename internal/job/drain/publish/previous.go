@@ -27,7 +27,13 @@ type set struct {
 	Files       map[string]*oldFile
 	Dirs        map[string]dirStep // as first seen
 
-	item item
+	// These describe the earlier sets as they were when this one began, since they may expire before it.
+	Follows   string            // the First of the newest
+	Inherited map[string]string // by path, the version that the last failure before this set has left
+
+	item      item
+	isCorrupt bool // the index is unreadable, so only the user can tell what the files are
+	hasGap    bool // of several sets that are combined for an undo: one between them is gone
 }
 
 // oldFile is what a path had before a set. Its Version is None if the path was unused.
@@ -126,7 +132,7 @@ func (t *txn) keepOldVersions(ctx context.Context) error {
 	if t.Undoes && store.IsFull(err) {
 		return fmt.Errorf("%w: %w", errNoReverseSet, err)
 	}
-	for t.mayMakeRoom(err) && t.dest.makeRoom(ctx, 1, t.setItem()) {
+	for t.mayMakeRoom(err) && t.dest.makeRoom(ctx, demand{bytes: 1, forSet: t.setItem()}) {
 		err = t.extendSet(ctx)
 	}
 	if t.mayMakeRoom(err) {
@@ -146,6 +152,14 @@ func (t *txn) extendSet(ctx context.Context) error {
 	if err != nil || s.Last == t.item.id {
 		return err
 	}
+	if s.First == "" {
+		earlier, err := t.loadEarlierSets(ctx)
+		if err != nil {
+			return err
+		}
+		s.follow(earlier)
+	}
+
 	if err := save(ctx, t.backend, s.item.path(), true); err != nil {
 		return err
 	}
@@ -209,6 +223,17 @@ func (t *txn) extendSet(ctx context.Context) error {
 	s.Last = t.item.id
 	s.InS3 = t.dest.location.IsS3()
 	return t.saveSet(ctx, s)
+}
+
+// loadEarlierSets returns the sets on which a new set of t builds, oldest first.
+func (t *txn) loadEarlierSets(ctx context.Context) ([]*set, error) {
+	items, err := t.dest.listItems(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	items = slices.DeleteFunc(items, func(it item) bool { return it == t.setItem() || !t.item.job.excludes(it.job) })
+	return t.dest.loadSets(ctx, items)
 }
 
 // listOldDirs returns t.Dirs with the old attributes that a restore would have given them. Where a server keeps none in

@@ -24,6 +24,7 @@ type Undone struct {
 	Conflicts []Conflict
 	Lost      []string // paths that are left as they are, because their old versions no longer exist
 	IsPartial bool     // the set lacks its first transactions, whose changes therefore stay
+	HasGap    bool     // a later set is gone or corrupt, so some changes of its job may stay
 }
 
 // Undo brings back what a set has replaced or removed, and removes what it has added. It destroys nothing, since it
@@ -82,7 +83,9 @@ func (d *Dest) undo(ctx context.Context, items []item, id string) (Undone, error
 	}
 
 	conflicts := slices.Concat(d.recovery.Conflicts, results[0].Conflicts)
-	return Undone{ID: chosen.id, Reverse: p.Keep, Conflicts: conflicts, Lost: lost, IsPartial: s.IsPartial}, nil
+	return Undone{
+		ID: chosen.id, Reverse: p.Keep, Conflicts: conflicts, Lost: lost, IsPartial: s.IsPartial, HasGap: s.hasGap,
+	}, nil
 }
 
 var (
@@ -171,13 +174,20 @@ func (d *Dest) loadSince(ctx context.Context, chosen item) (*set, error) {
 	if first < 0 {
 		return nil, ErrNotKept
 	}
+	if sets[first].isCorrupt {
+		return nil, fmt.Errorf("the index of the old versions is corrupt; take the files from %s", chosen.dir())
+	}
 	if sets[first].InS3 != d.location.IsS3() {
 		return nil, fmt.Errorf("it has been copied between S3 and a directory; take the files from %s", chosen.dir())
 	}
 
 	all := newSet(chosen)
 	all.IsPartial = sets[first].IsPartial
+	previous := sets[first]
 	for _, s := range sets[first:] {
+		all.hasGap = all.hasGap || s.isCorrupt || s != previous && s.Follows > previous.First
+		previous = s
+
 		for _, f := range s.Files {
 			all.addFile(f)
 		}

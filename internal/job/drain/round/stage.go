@@ -281,9 +281,7 @@ func (p *part) makeRoom(ctx context.Context) bool {
 			bytes += p.items[i].Len
 		}
 	}
-
-	// Some space was left, and a set that goes needlessly may have the last good checkpoint. A retry asks again.
-	return bytes > 0 && p.dest.MakeRoom(ctx, bytes/2)
+	return bytes > 0 && p.dest.MakeRoomForFiles(ctx, bytes)
 }
 
 var errMoved = errors.New("the destination has been moved or replaced while in use; move it back")
