@@ -72,6 +72,17 @@ func testDestination(t *testing.T, server *storage.Server) {
 			t.Errorf("job %d should announce limits %d times, and have no conflict:\n%s", i, want, out)
 		}
 	}
+
+	// The job removes an empty directory, which another program has replaced by a file.
+	if server.IsS3 {
+		_, err := run(0, "--drain $DST/swap:/out", `mkdir out/theirs out/ours; benchfs drain wait
+			request() { curl -fsS --aws-sigv4 aws:amz:us-east-1:s3 -u $AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY \
+				-H x-amz-content-sha256:UNSIGNED-PAYLOAD "$@"; }
+			url=$AWS_ENDPOINT_URL/`+s3server.Bucket+`/swap
+			request -X DELETE $url/theirs/; request -T /etc/passwd $url/theirs
+			rmdir out/theirs out/ours; echo new >out/ours; benchfs drain wait; request $url/theirs; request $url/ours`)
+		mustSucceed(t, err)
+	}
 }
 
 // connectStorage returns the shell commands by which the hosts reach the server at $DST.

@@ -230,6 +230,14 @@ func (b *bucket) removeDir(ctx context.Context, t *txn, name string) error {
 		return errNotEmpty
 	}
 
+	// SeaweedFS takes the deletion of NAME/ for that of the object NAME. Such an object may be the user's, or the one
+	// that an earlier attempt at this commit has put in the directory's place.
+	if len(below) == 0 {
+		if file, err := b.stat(ctx, name); file != nil || err != nil {
+			return err
+		}
+	}
+
 	// The marker is deleted even if none is listed. SeaweedFS has real directories, and refuses an object of the same
 	// name until then.
 	if err := t.checkHeld(ctx); err != nil {
