@@ -54,6 +54,7 @@ type Client struct {
 	stats    *trafficStats
 	methods  atomic.Pointer[map[uint16]*methodStats] // by ID; copy-on-write, under mu
 	failures peerFailures
+	overload overloadDetector
 	routes   routeTable
 	observer atomic.Pointer[func(TimedCall)] // see TimeCalls
 

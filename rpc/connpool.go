@@ -331,6 +331,8 @@ func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 	start := time.Now()
 	tc, r, err := c.dialCurrentRoute(addr, k.offload)
 	d.err = err
+	took := time.Since(start)
+	overloadDelay := c.overload.recordDial(time.Now(), addr, took, err)
 	if err == nil {
 		// No caller has the connection yet, so the job's name precedes all calls.
 		c.announceJob(tc)
@@ -343,8 +345,8 @@ func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 	k.mu.Lock()
 	k.dialing = nil
 	if d.err != nil {
-		k.delays.Min, k.delays.Max = boundDialBackoff(d.err, time.Since(start))
-		k.retryAt = time.Now().Add(backoff.Jitter(k.delays.Next()))
+		k.delays.Min, k.delays.Max = boundDialBackoff(d.err, took)
+		k.retryAt = time.Now().Add(backoff.Jitter(max(k.delays.Next(), overloadDelay)))
 		k.err = d.err
 	} else {
 		k.delays.Reset()

@@ -37,6 +37,9 @@ var (
 	ErrUntrusted = errors.New("no trusted secret or certificate")
 	// ErrBusy means that the server is alive, but cannot take another connection now.
 	ErrBusy = errors.New("too many connections")
+	// ErrSlowHandshake accompanies a timeout if the server's host has accepted the connection. The network works then,
+	// and a process is overloaded or frozen.
+	ErrSlowHandshake = errors.New("connected, but the handshake did not finish")
 	// ErrVersion means that the two sides have no protocol version in common.
 	ErrVersion = errors.New("incompatible protocol version")
 )

@@ -104,6 +104,9 @@ func (t *Transport) dial(ctx context.Context, addr string, service byte) (*track
 	offload := t.cfg.Offload != nil && service == serviceFrames && transport.IsOffloadAllowed(ctx)
 	c := &trackedConn{Conn: nc, checksums: t.cfg.Checksums, offload: offload, onClose: t.cfg.Connections}
 	if err := completeOrClose(ctx, c, func() error { return t.handshake(ctx, c, addr, service) }); err != nil {
+		if errors.Is(err, context.DeadlineExceeded) {
+			err = fmt.Errorf("%w: %w", transport.ErrSlowHandshake, err)
+		}
 		return nil, fmt.Errorf("connect to %s: %w", addr, err)
 	}
 	return c, nil

@@ -85,7 +85,7 @@ free port. Settings apply only when a node is created.`,
 	f.BoolVar(&v.tls, "tls", false,
 		"use a CA in DIR/tls instead of a shared secret, and also encrypt local connections")
 	f.BoolVar(&v.insecure, "insecure", false, "create no credentials: every user of this host gets full access")
-	f.DurationVar(&v.timeout, "timeout", startTimeout, "how long to wait for the cluster to become ready")
+	f.DurationVar(&v.timeout, "timeout", startTimeout, "how long to wait for each node, and then for the cluster")
 	f.StringVar(&v.transport, "transport", "", transportHelp)
 	v.hostFlags.add(cmd)
 

@@ -264,7 +264,7 @@ func (a *agent) serve() (shutDown func(), _ error) {
 	}
 
 	// This needs no lock, since no handler runs yet.
-	a.state.Hello = hello{Node: a.plan.Node, Control: control, RPC: a.daemon.addr()}
+	a.state.Hello = hello{Node: a.plan.Node, Control: control, RPC: a.daemon.addr(), IsNew: a.daemon.isNew()}
 
 	// The server would log each failed handshake, which anyone on the network can cause. Standard error ends up in
 	// the coordinator's memory, and its last lines should explain a failed launch.

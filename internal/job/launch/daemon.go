@@ -65,6 +65,16 @@ func (d *daemon) addr() string {
 	return localcluster.JoinPort(d.host, d.port)
 }
 
+// isNew reports whether no daemon has used the node's data directory yet.
+func (d *daemon) isNew() bool {
+	data := filepath.Join(d.dir, dataName)
+	if d.plan.Prepared {
+		data = d.dir
+	}
+	_, err := os.Stat(filepath.Join(data, "identity.json"))
+	return errors.Is(err, fs.ErrNotExist)
+}
+
 func (d *daemon) httpAddr() string {
 	if d.plan.Prepared {
 		return d.node.Config.Metrics.HTTPAddr

@@ -7,6 +7,7 @@ import (
 	"log"
 	"net"
 	"net/http"
+	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -165,9 +166,8 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 		}
 	}
 
-	// The daemons start concurrently, because none is ready before they have a quorum.
 	var mu sync.Mutex
-	err := startAll(starting, g.nodes, func(ctx context.Context, n *node) error {
+	startDaemon := func(ctx context.Context, n *node) error {
 		// The agent's timeout must expire first, since its error includes the daemon's log.
 		ctx, cancel := context.WithTimeout(ctx, timeout+requestTimeout)
 		defer cancel()
@@ -190,7 +190,13 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 			g.watchers.Go(func() { watch(n) })
 		}
 		return nil
-	})
+	}
+	var err error
+	for _, batch := range splitStart(g.nodes, a.isLocal(), runtime.GOMAXPROCS(0)) {
+		if err = startAll(starting, batch, startDaemon); err != nil {
+			break
+		}
+	}
 	if err == nil {
 		// A new job also waits until all nodes have their share of the placement groups, or its first writes would go
 		// to those that joined first. A cluster that has data could take hours to get there.
@@ -202,6 +208,22 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 		return context.Cause(starting)
 	}
 	return err
+}
+
+// newNodesPerCPU is how many new nodes of one host join at a time. It exceeds config.MaxSeeds, since a new cluster is
+// created only once all its seeds respond.
+const newNodesPerCPU = 8
+
+// splitStart returns the batches in which the daemons start, each when the previous batch has joined.
+//
+// A join costs the leader several TLS handshakes. If all nodes share one host, they also take the leader's CPU time
+// while they wait, and with too many of them the leader misses Raft's heartbeats and has to step down.
+func splitStart(nodes []*node, isLocal bool, cpus int) [][]*node {
+	// Any former member may be needed for a quorum, and one that returned late would be marked as down.
+	if !isLocal || slices.ContainsFunc(nodes, func(n *node) bool { return !n.IsNew }) {
+		return [][]*node{nodes}
+	}
+	return slices.Collect(slices.Chunk(nodes, newNodesPerCPU*cpus))
 }
 
 // awaitCluster connects to the cluster, and calls [localcluster.WaitUp].

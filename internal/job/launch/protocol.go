@@ -98,6 +98,7 @@ type hello struct {
 	Node    string
 	Control string // address of the agent
 	RPC     string // address that the daemon will have
+	IsNew   bool   // the daemon has never run
 
 	HasMount bool // set by the coordinator
 }

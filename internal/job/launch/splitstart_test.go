@@ -1,0 +1,28 @@
+package launch
+
+import (
+	"slices"
+	"testing"
+
+	"github.com/benchfs/benchfs/config"
+)
+
+func TestSplitStart(t *testing.T) {
+	var nodes []*node
+	for range 20 {
+		nodes = append(nodes, &node{hello: hello{IsNew: true}})
+	}
+
+	batches := splitStart(nodes, true, 1)
+	if len(batches) < 2 || len(batches[0]) < config.MaxSeeds || !slices.Equal(slices.Concat(batches...), nodes) {
+		t.Errorf("new nodes of one host start as %v, want batches in order, with all seeds in the first", batches)
+	}
+	if n := len(splitStart(nodes, false, 1)); n != 1 {
+		t.Errorf("separate hosts start in %d batches, want 1", n)
+	}
+
+	nodes[19].IsNew = false
+	if n := len(splitStart(nodes, true, 1)); n != 1 {
+		t.Errorf("a restart takes %d batches, want 1", n)
+	}
+}
