@@ -42,6 +42,7 @@ func (s *slowStore) close() {
 // throttle applies -delay and -bandwidth while it is on, and counts what passes.
 type throttle struct {
 	limit    atomic.Pointer[rate.Limiter] // nil while it is off
+	inbound  atomic.Pointer[rate.Limiter] // takes the place of limit for reads; the same one without -duplex
 	sent     atomic.Int64                 // bytes of files that have been read
 	passed   atomic.Int64                 // bytes in either direction
 	requests atomic.Int64
@@ -52,7 +53,12 @@ type throttle struct {
 }
 
 func (t *throttle) switchOn() {
-	t.limit.Store(rate.NewLimiter(rate.Limit(*bandwidth*mib), mib))
+	limit := rate.NewLimiter(rate.Limit(*bandwidth*mib), mib)
+	t.inbound.Store(limit)
+	if *duplex {
+		limit = rate.NewLimiter(limit.Limit(), mib)
+	}
+	t.limit.Store(limit)
 	t.sent.Store(0)
 	t.passed.Store(0)
 	t.requests.Store(0)
@@ -85,8 +91,11 @@ func (t *throttle) countRoundTrips() float64 {
 	return float64(t.busy) / float64(*delay)
 }
 
-func (t *throttle) delayBytes(n int) {
+func (t *throttle) delayBytes(n int, isRead bool) {
 	if limit := t.limit.Load(); limit != nil {
+		if isRead {
+			limit = t.inbound.Load()
+		}
 		t.passed.Add(int64(n))
 
 		// The limiter grants too much if the times of its calls are out of order, as they are on a busy host.
@@ -109,7 +118,7 @@ func (b slowBody) Read(p []byte) (int, error) {
 	if b.isDownload {
 		b.throttle.sent.Add(int64(n))
 	}
-	b.throttle.delayBytes(n)
+	b.throttle.delayBytes(n, b.isDownload)
 	return n, err
 }
 

@@ -136,8 +136,9 @@ func measureExcess(s *slowStore) {
 	seconds := time.Since(start).Seconds()
 	requests := s.requests.Load()
 	passed := float64(s.passed.Load())
-	if passed < total {
-		check(fmt.Errorf("only %.0f of %.0f bytes have passed the throttle", passed, total))
+	read := float64(s.throttle.sent.Load())
+	if passed-read < total {
+		check(fmt.Errorf("only %.0f of %.0f bytes have passed the throttle", passed-read, total))
 	}
 
 	s.switchOff()
@@ -158,8 +159,7 @@ func measureExcess(s *slowStore) {
 		ranks, diskBytes/mib, total/float64(ranks*diskBytes), s.kind)
 	fmt.Printf("written after %.1f s and drained after %.1f s, at %.1f MiB/s with %d requests; all files are intact\n",
 		writing, seconds, total/mib/seconds, requests)
-	fmt.Printf("the traffic was %.2f times the data, and left %.0f%% of the bandwidth unused\n",
-		passed/total, 100-100*passed/seconds/float64(*bandwidth*mib))
+	fmt.Printf("the traffic was %.2f times the data, of which %.2f was read\n", passed/total, read/total)
 	fmt.Printf("%.0f%% of the bandwidth, and %.0f%% of the %.1f MiB/s of rclone; the target is 70%%\n",
 		100*total/seconds/float64(*bandwidth*mib), 100*total/seconds/plainRate, plainRate/mib)
 }

@@ -19,13 +19,13 @@ func (f slowFS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut)
 func (f slowFS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadResult, fuse.Status) {
 	f.delayRequest()
 	f.sent.Add(int64(in.Size))
-	f.delayBytes(int(in.Size))
+	f.delayBytes(int(in.Size), true)
 	return f.RawFileSystem.Read(cancel, in, buf)
 }
 
 // Write has no latency, since such a client would send it in the background.
 func (f slowFS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
-	f.delayBytes(len(data))
+	f.delayBytes(len(data), false)
 	return f.RawFileSystem.Write(cancel, in, data)
 }
 
