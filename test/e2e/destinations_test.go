@@ -71,6 +71,16 @@ func testDestination(t *testing.T, server *storage.Server) {
 		if strings.Count(start, "does not keep") != want || strings.Contains(out, "conflict") {
 			t.Errorf("job %d should announce limits %d times, and have no conflict:\n%s", i, want, out)
 		}
+
+		// Nobody else has changed the destination, so any report of a difference is false.
+		for _, alarm := range []string{"no longer has", "since the last job", "as they were saved", "checksums"} {
+			if strings.Contains(start, alarm) {
+				t.Errorf("job %d says %q:\n%s", i, alarm, out)
+			}
+		}
+		if i == 0 && strings.Contains(start, "Allow-Empty-Folders") != (server.Name == "seaweedfs") {
+			t.Errorf("only a job on SeaweedFS should ask for the bucket's setting:\n%s", out)
+		}
 	}
 
 	// The job removes an empty directory, which another program has replaced by a file.

@@ -13,16 +13,22 @@ import (
 func TestRestoreReconcilesWithManifest(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
-	j.runScript(0, "--drain out:/out", `cd out; mkdir step
+	j.runScript(0, "--drain out:/out", `cd out; mkdir step empty
 		for f in step/a purged edited private; do echo old >$f; done; ln -s $H/earlier-mount/out/step latest`)
-	sh(t, j.dir, "cd out; rm purged; echo new >edited; chmod 600 private; mkdir made")
+	sh(t, j.dir, "cd out; rm -r purged empty; echo new >edited; chmod go= private step; touch step/a; mkdir made")
 
 	output := j.runScript(0, "--drain out:/out", `cd out; grep new edited; grep old step/a; [ -d made ]
 		[ $(stat -c %a private) = 600 ]; [ ! -e purged ]`)
 	sh(t, j.dir, "cp -r out copy; echo >>$(ls copy/.benchfs/manifest.*)")
 	output += j.runScript(1, "--drain copy:/out", "true")
+	sh(t, j.dir, "mkdir bare; cp -r out/* bare")
+	output += j.runScript(0, "--drain bare:/out", "true")
 	for _, want := range []string{
-		"no longer has 1 file of earlier jobs, such as 'purged'", "/earlier-mount', or make the link relative",
+		"no longer has 2 files or directories of earlier jobs, such as 'empty', 'purged';",
+		"since the last job, such as 'edited';",
+		"not as they were saved, such as 'private', 'step';",
+		"/bare' has no manifest",
+		"/earlier-mount', or make the link relative",
 		"remove .benchfs/manifest.*",
 	} {
 		if !strings.Contains(output, want) {

@@ -240,8 +240,8 @@ func undo(ctx context.Context, a *app.App, arg, id string) error {
 			"so this goes back only to a state from after its failure")
 	}
 	if u.HasGap {
-		a.Warn("the old versions of some later jobs are no longer kept, so files that those jobs have added " +
-			"or changed may remain; check the destination before you resume")
+		a.Warn("other files may have been added, changed or removed since that job; no old versions of them are " +
+			"kept, so those changes remain; check the destination before you resume")
 	}
 	lost := []string{}
 	for _, name := range u.Lost {

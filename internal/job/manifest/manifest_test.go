@@ -202,7 +202,7 @@ func TestListUnlisted(t *testing.T) {
 	}
 
 	hidden, missing := m.ListUnlisted(func(name string) bool { return name == "." })
-	if got := fmt.Sprint(hidden, missing); got != "[empty empty/too] [purged/file]" {
+	if got := fmt.Sprint(hidden, missing); got != "[empty empty/too] [marked purged/file]" {
 		t.Errorf("got %s", got)
 	}
 }
@@ -220,21 +220,33 @@ func TestEmptySegmentIsCorruptUnlessReplaced(t *testing.T) {
 	must(t, err)
 }
 
-func TestListAlteredByCopy(t *testing.T) {
-	m := Manifest{
-		"plain": {Mode: 0o644}, "program": {Mode: 0o755}, "edited": {Mode: 0o755, Size: 1},
-		"symlink": {Mode: fs.ModeSymlink}, "linked": {Mode: 0o644, LinkGroup: "g"},
-	}
-	restored := Manifest{}
-	for name := range m {
-		restored[name] = Entry{Mode: 0o644, Version: "copied"}
-	}
-	if got := fmt.Sprint(m.ListAlteredByCopy(restored)); got != "[linked program symlink]" {
-		t.Errorf("got %s for a copy", got)
-	}
+func TestCompare(t *testing.T) {
+	saved := Entry{Mode: 0o644, Size: 1, Version: "1", Sums: "a"}
+	linked := Manifest{"a": {LinkGroup: "g"}, "b": {LinkGroup: "g"}}
+	one := func(e Entry) Manifest { return Manifest{"a": e} }
 
-	restored["plain"] = m["plain"]
-	if got := m.ListAlteredByCopy(restored); got != nil {
-		t.Errorf("got %s for the original", got)
+	for _, tt := range []struct {
+		name     string
+		old, now Manifest
+		want     string // changed, altered, unverified
+	}{
+		{"untouched", one(saved), one(saved), "{[] [] []}"},
+		{"touched and read", one(saved), one(Entry{Mode: 0o644, Size: 1, Version: "2", Sums: "a"}), "{[] [] []}"},
+		{"touched and not read", one(saved), one(Entry{Mode: 0o644, Size: 1, Version: "2"}), "{[a] [] []}"},
+		{"edited", one(saved), one(Entry{Mode: 0o644, Size: 1, Version: "2", Sums: "b"}), "{[a] [] []}"},
+		{"emptied", one(saved), one(Entry{Mode: 0o644, Version: "2"}), "{[a] [] []}"},
+		{"copied with its mtime", one(saved), one(Entry{Mode: 0o600, Size: 1, Version: "1", Sums: "a"}), "{[] [a] []}"},
+		{"added and read", nil, one(saved), "{[] [] []}"},
+		{"added and not read", nil, one(Entry{Size: 1}), "{[] [] [a]}"},
+		{"saved without checksums", one(Entry{Size: 1}), one(Entry{Size: 1}), "{[] [] [a]}"},
+		{"symlink became a file", one(Entry{Mode: fs.ModeSymlink}), one(saved), "{[] [a] []}"},
+		{"directory", one(Entry{Mode: fs.ModeDir}), one(Entry{Mode: fs.ModeDir | 0o755, Version: "2"}), "{[] [a] []}"},
+		{"links split", linked, Manifest{"a": {}, "b": {}}, "{[] [a b] []}"},
+		{"links kept", linked, Manifest{"a": {LinkGroup: "h"}, "b": {LinkGroup: "h"}}, "{[] [] []}"},
+		{"link removed", linked, one(Entry{}), "{[] [] []}"},
+	} {
+		if got := fmt.Sprint(tt.old.Compare(tt.now)); got != tt.want {
+			t.Errorf("%s: got %s, want %s", tt.name, got, tt.want)
+		}
 	}
 }

@@ -43,20 +43,25 @@ func Reconcile(old, found Entry) Entry {
 const NoMarker = "no marker"
 
 // ListUnlisted takes a function that tells which paths the storage shows, and explains the other entries of m. hidden
-// has the directories that exist although the storage cannot show them, parents first. missing has the files that have
-// been removed, sorted.
+// has the directories that exist although the storage cannot show them, parents first. missing has the files and the
+// empty directories that have been removed, sorted.
 func (m Manifest) ListUnlisted(isListed func(path string) bool) (hidden, missing []string) {
+	hasEntries := map[string]bool{}
+	for name := range m {
+		hasEntries[path.Dir(name)] = true
+	}
+
 	// A directory that the storage should show is gone, and has taken the empty ones below it along.
 	isGone := map[string]bool{}
 	for name, e := range m {
 		switch {
 		case isListed(name):
 			continue
-		case !e.Mode.IsDir():
-			missing = append(missing, name)
 		case e.Version == NoMarker:
 			hidden = append(hidden, name)
 			continue
+		case !hasEntries[name]:
+			missing = append(missing, name)
 		}
 		for ; name != "." && !isGone[name] && !isListed(name); name = path.Dir(name) {
 			isGone[name] = true
@@ -69,26 +74,4 @@ func (m Manifest) ListUnlisted(isListed func(path string) bool) (hidden, missing
 		isGone[name] = isGone[name] || isGone[path.Dir(name)]
 		return isGone[name]
 	}), missing
-}
-
-// ListAlteredByCopy returns the sorted files whose type, permissions or hard links were lost when the destination was
-// copied. restored is what a job sees there now. The destination counts as a copy if no file has kept its version.
-func (m Manifest) ListAlteredByCopy(restored Manifest) (altered []string) {
-	for name, old := range m {
-		now, exists := restored[name]
-		if !exists || old.Mode.IsDir() || !now.Mode.IsRegular() {
-			continue
-		}
-		if now.Version == old.Version {
-			return nil
-		}
-
-		isEdited := old.Mode.IsRegular() && now.Size != old.Size
-		hasLostLinks := old.LinkGroup != "" && now.LinkGroup == ""
-		if !isEdited && (now.Mode != old.Mode || hasLostLinks) {
-			altered = append(altered, name)
-		}
-	}
-	slices.Sort(altered)
-	return altered
 }

@@ -37,8 +37,8 @@ type RestoreOptions struct {
 	// and reports whether it has. It may then have changed the directory. The area is left out.
 	TakeOver func(ctx context.Context, dir string) (hasArea bool, err error)
 
-	// Manifest is what earlier jobs have recorded. Missing gets the stored paths of its files that the destination no
-	// longer has, sorted, if there are any.
+	// Manifest is what earlier jobs have recorded. Missing gets the stored paths of its files and empty directories
+	// that the destination no longer has, sorted, if there are any.
 	Manifest manifest.Manifest
 	Missing  func(files []string)
 

@@ -16,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/store/access"
+	"github.com/benchfs/benchfs/internal/job/store/s3"
 )
 
 // Spec describes one transfer, which copies the contents of a directory, or one file, into a directory.
@@ -216,6 +217,10 @@ func checkDestination(ctx context.Context, s Spec, warn func(string)) error {
 
 	if s.Drain {
 		warnOfHiddenObjects(ctx, location, warn)
+	}
+	if bucket, ok := dst.(*s3.Bucket); ok && bucket.MayDeleteObjects(ctx) {
+		warn(filetree.Quote(location.String()) + ": SeaweedFS deletes a file that takes the name of a directory, " +
+			"unless its administrator has set Seaweed-X-Amz-Allow-Empty-Folders=true on the bucket")
 	}
 
 	dir := "."

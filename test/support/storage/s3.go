@@ -2,6 +2,7 @@ package storage
 
 import (
 	"fmt"
+	"net/http"
 	"strings"
 
 	"github.com/minio/minio-go/v7"
@@ -30,6 +31,18 @@ func (s *Server) startSeaweedFS() {
 		command += fmt.Sprintf(" -%s.port=%d -%[1]s.port.grpc=%[3]d", role, port+2*i, port+2*i+1)
 	}
 	s.startS3(command, fmt.Sprint("127.0.0.1:", port))
+
+	// Each job asks for this setting at its start. Without it, the server deletes a file that replaces a directory.
+	filer := fmt.Sprintf("http://127.0.0.1:%d/buckets/%s?tagging", port+6, s3server.Bucket)
+	request, err := http.NewRequestWithContext(s.t.Context(), http.MethodPut, filer, nil)
+	s.must(err)
+	request.Header.Set("Seaweed-X-Amz-Allow-Empty-Folders", "true")
+	response, err := http.DefaultClient.Do(request)
+	s.must(err)
+	s.must(response.Body.Close())
+	if response.StatusCode != http.StatusAccepted {
+		s.t.Fatalf("PUT %s: %s", filer, response.Status)
+	}
 }
 
 func (s *Server) startRclone() {

@@ -158,7 +158,9 @@ func (d *Dest) open(ctx context.Context, o Options) error {
 	if err != nil || !o.Exclusive || len(d.recovery.Kept) < 2 && len(d.recovery.Survivors) <= maxSurvivors {
 		return err
 	}
-	_ = d.Expire(ctx, false) // what stays takes only space
+	if err := d.Expire(ctx, false); err != nil {
+		d.warn("cannot remove expired old versions: " + store.DescribeError(err)) // they take only space
+	}
 	return d.survey(ctx)
 }
 

@@ -112,7 +112,10 @@ func (d *Dest) checkAncestor(ctx context.Context, location store.Location) error
 		return nil
 	}
 	defer outer.backend.close()
-	items, _ := outer.listItems(ctx)
+	items, err := outer.listItems(ctx)
+	if ignoreHidden(err) != nil && ctx.Err() == nil {
+		d.warn(fmt.Sprintf("cannot check whether another job drains to %s: %s", location, store.DescribeError(err)))
+	}
 
 	// It coexists with the jobs of other users, since one of them could otherwise keep all drains out of /tmp.
 	items = slices.DeleteFunc(items, func(it item) bool { return it.foreign })

@@ -8,6 +8,8 @@ import (
 	"path"
 	"slices"
 
+	"github.com/cespare/xxhash/v2"
+
 	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
 )
@@ -27,13 +29,15 @@ type set struct {
 	Files       map[string]*oldFile
 	Dirs        map[string]dirStep // as first seen
 
-	// These describe the earlier sets as they were when this one began, since they may expire before it.
-	Follows   string            // the First of the newest
-	Inherited map[string]string // by path, the version that the last failure before this set has left
+	// Inherited has, by path, the version that the last failure before this set has left. The earlier sets, which know
+	// that too, may expire first.
+	Inherited map[string]string
+
+	Untouched uint64 // see hashUntouched
 
 	item      item
 	isCorrupt bool // the index is unreadable, so only the user can tell what the files are
-	hasGap    bool // of several sets that are combined for an undo: one between them is gone
+	hasGap    bool // of the sets that are combined for an undo: they lack some changes since the first
 }
 
 // oldFile is what a path had before a set. Its Version is None if the path was unused.
@@ -90,6 +94,17 @@ func (s *set) addFile(later *oldFile) {
 	}
 	f.Now = later.Now
 	f.NowSums = later.NowSums
+}
+
+// hashUntouched returns a hash of the files in m that s has not changed. An undo leaves those alone, so it leads back
+// to the state before s only if they still have the same hash.
+func (s *set) hashUntouched(m manifest.Manifest) (sum uint64) {
+	for name, e := range m {
+		if s.Files[name] == nil && !e.Mode.IsDir() && e.Version != None {
+			sum += xxhash.Sum64String(name + "\x00" + e.Version) // addition does not depend on the order
+		}
+	}
+	return sum
 }
 
 func (s *set) addDir(d dirStep) {
@@ -183,8 +198,12 @@ func (t *txn) extendSet(ctx context.Context) error {
 		return err
 	}
 
-	// The manifest still describes the old versions. Without it, an undo only lacks their checksums.
-	recorded, _ := t.dest.ReadManifest(ctx)
+	// The manifest still describes the old versions. Without it, an undo only lacks their checksums, which is no reason
+	// to hold back the job's last results.
+	recorded, err := t.dest.ReadManifest(ctx)
+	if err != nil {
+		t.dest.warn("the old versions are kept without their checksums: " + err.Error())
+	}
 
 	versions := map[string]string{}
 	for _, c := range copies {
@@ -221,6 +240,7 @@ func (t *txn) extendSet(ctx context.Context) error {
 		s.IsPartial = t.Continues
 	}
 	s.Last = t.item.id
+	s.Untouched = s.hashUntouched(recorded)
 	s.InS3 = t.dest.location.IsS3()
 	return t.saveSet(ctx, s)
 }

@@ -22,7 +22,6 @@ func (s *set) isReverse() bool { return strings.HasPrefix(s.item.id, reversePref
 func (s *set) follow(earlier []*set) {
 	s.Inherited = map[string]string{}
 	for _, e := range earlier {
-		s.Follows = e.First
 		maps.Copy(s.Inherited, e.Inherited)
 		for name, f := range e.Files {
 			s.Inherited[name] = f.Now

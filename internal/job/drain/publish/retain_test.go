@@ -94,6 +94,17 @@ func TestUndoReportsGap(t *testing.T) {
 	}
 }
 
+func TestUndoReportsJobWithoutSet(t *testing.T) {
+	s := newSite(t, local)
+	s.fail("c=0", "c=1")
+	killed := s.drain("killed")
+	killed.restore(parseModel("c=1"))
+	killed.publish(parseModel("c=1 new=2"), "")
+	if u, err := Undo(killed.ctx, s.location, "1"); err != nil || !u.HasGap {
+		t.Errorf("Undo returned %+v, %v", u, err)
+	}
+}
+
 func TestCorruptSetStaysUntilSuccess(t *testing.T) {
 	for _, index := range []string{"", "x"} {
 		s := newSite(t, local)

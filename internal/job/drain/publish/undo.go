@@ -24,7 +24,7 @@ type Undone struct {
 	Conflicts []Conflict
 	Lost      []string // paths that are left as they are, because their old versions no longer exist
 	IsPartial bool     // the set lacks its first transactions, whose changes therefore stay
-	HasGap    bool     // a later set is gone or corrupt, so some changes of its job may stay
+	HasGap    bool     // later jobs have made or found changes that no set has, and that therefore stay
 }
 
 // Undo brings back what a set has replaced or removed, and removes what it has added. It destroys nothing, since it
@@ -183,11 +183,7 @@ func (d *Dest) loadSince(ctx context.Context, chosen item) (*set, error) {
 
 	all := newSet(chosen)
 	all.IsPartial = sets[first].IsPartial
-	previous := sets[first]
 	for _, s := range sets[first:] {
-		all.hasGap = all.hasGap || s.isCorrupt || s != previous && s.Follows > previous.First
-		previous = s
-
 		for _, f := range s.Files {
 			all.addFile(f)
 		}
@@ -195,6 +191,25 @@ func (d *Dest) loadSince(ctx context.Context, chosen item) (*set, error) {
 			all.addDir(dir)
 		}
 	}
+
+	// Plain stage-outs share their destination with other jobs on purpose.
+	if !chosen.job.isDrain() {
+		return all, nil
+	}
+
+	// A later job keeps no set if it is killed, and sets expire. So the outcome of the undo is predicted from the
+	// manifest, and compared with the state that the chosen set has noted.
+	outcome, err := d.ReadManifest(ctx)
+	if errors.Is(err, manifest.ErrCorrupt) {
+		all.hasGap = true // the old versions are usable all the same
+		return all, nil
+	} else if err != nil {
+		return nil, err
+	}
+	for name, f := range all.Files {
+		outcome[name] = f.Entry
+	}
+	all.hasGap = sets[first].hashUntouched(outcome) != sets[first].Untouched
 	return all, nil
 }
 

@@ -93,7 +93,11 @@ func (l *lastRound) summarize(ctx context.Context) (result Result) {
 	for _, p := range l.all {
 		// What earlier failures have kept is obsolete once a job has got further. Old sets that stay take only space.
 		if p.dest != nil && l.pending == nil && l.options.Job != "" {
-			_ = p.dest.Expire(ctx, hasSucceeded && p.hasPublished)
+			err := p.dest.Expire(ctx, hasSucceeded && p.hasPublished)
+			if err != nil && p.result.Failure == nil {
+				p.addNotice(fmt.Sprintf("cannot remove expired old versions (%s); 'benchfs drain kept %s' lists them",
+					store.DescribeError(err), p.spec.External))
+			}
 		}
 
 		p.tally.Update(func(progress *transfer.Progress) {

@@ -82,7 +82,7 @@ func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Pro
 		Missing: func(files []string) {
 			e.options.Warn(fmt.Sprintf("%s no longer has %s of earlier jobs, such as %s; "+
 				"if you have not removed any, check whether the storage is purged",
-				o.quotePath("."), english.Plural(len(files), "file", "files"), quoteSome(files)))
+				o.quotePath("."), countPaths(files), quoteSome(files)))
 		},
 		Record: func(entry manifest.Entry, a posix.Attr) {
 			entry.Origin = o.newOrigin(&a)
@@ -104,11 +104,7 @@ func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Pro
 		}
 	}
 	e.checkRestoredLinks(o, restored)
-	if altered := recorded.ListAlteredByCopy(restored); len(altered) > 0 {
-		e.options.Warn(fmt.Sprintf("%s has %s whose links or permissions are not as they were saved, such as %s; "+
-			"if you have copied it, repair those files or use the original",
-			o.quotePath("."), english.Plural(len(altered), "file", "files"), quoteSome(altered)))
-	}
+	e.reportDifferences(o, recorded, restored)
 
 	// A job may be started in order to free space at a full destination.
 	err = o.dest.ReplaceManifest(ctx, slices.Collect(maps.Values(restored)))
@@ -119,6 +115,40 @@ func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Pro
 		return progress, o.wrapError(err)
 	}
 	return progress, o.wrapError(e.markDrained(ctx, o))
+}
+
+// reportDifferences names what a job has restored, but cannot show to be what an earlier job has saved.
+func (e *Engine) reportDifferences(o *output, recorded, restored manifest.Manifest) {
+	top := o.quotePath(".")
+	if len(recorded) == 0 {
+		for _, entry := range restored {
+			if !entry.Mode.IsDir() {
+				e.options.Warn(top + " has no manifest from an earlier job of yours, so this job takes the " +
+					"contents, links and permissions of the files there as they are")
+				break
+			}
+		}
+		return
+	}
+
+	d := recorded.Compare(restored)
+	if len(d.Changed) > 0 {
+		e.options.Warn(fmt.Sprintf("something has edited, copied or touched %s in %s since the last job, such as %s; "+
+			"this job takes the present contents as correct",
+			english.Plural(len(d.Changed), "file", "files"), top, quoteSome(d.Changed)))
+	}
+	if len(d.Altered) > 0 {
+		e.options.Warn(fmt.Sprintf("%s has %s whose links or permissions are not as they were saved, such as %s; "+
+			"if you did not intend that, repair them", top, countPaths(d.Altered), quoteSome(d.Altered)))
+	}
+	if len(d.Unverified) > 0 {
+		e.options.Warn(fmt.Sprintf("%s has %s without checksums, such as %s; this job reads such files unverified",
+			top, english.Plural(len(d.Unverified), "file", "files"), quoteSome(d.Unverified)))
+	}
+}
+
+func countPaths(paths []string) string {
+	return english.Plural(len(paths), "file or directory", "files or directories")
 }
 
 // quoteSome returns the first few of some paths.

@@ -2,10 +2,13 @@ package round
 
 import (
 	"context"
+	"errors"
+	"fmt"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/model/blocksum"
+	"github.com/benchfs/benchfs/internal/volume/snapshot"
 )
 
 // stagedRange identifies the checksums of a staged file. They also cover the neighboring bytes in its first and last
@@ -109,6 +112,8 @@ func (r *Round) finishSums(ctx context.Context, p *part) {
 			continue
 		}
 		group.Go(func() error {
+			f.Sums = ""
+			f.drained.Sums = ""
 			parts := f.sums.parts
 			for i, part := range parts {
 				parts[i].Sums = p.stagedSums[f.identifyRange(part.Off, part.Len)]
@@ -117,7 +122,12 @@ func (r *Round) finishSums(ctx context.Context, p *part) {
 			// The data is at the destination already. If its node dies now, it is better published without checksums
 			// than not at all.
 			for _, i := range f.sums.toRead {
-				parts[i].Sums, _ = p.exporter.SumRange(ctx, r.snapshot.File(&f.node.Inode), parts[i].Off, parts[i].Len)
+				sums, err := p.exporter.SumRange(ctx, r.snapshot.File(&f.node.Inode), parts[i].Off, parts[i].Len)
+				if err != nil {
+					return fmt.Errorf("cannot compute the checksums of %s, so jobs will read the file unverified: %w",
+						p.quotePath(f.Names[0].Path), err)
+				}
+				parts[i].Sums = sums
 			}
 
 			f.Sums = f.sums.base.Patch(f.Size, parts)
@@ -125,5 +135,9 @@ func (r *Round) finishSums(ctx context.Context, p *part) {
 			return nil
 		})
 	}
-	_ = group.Wait() // no goroutine returns an error
+
+	// A round that was canceled or has lost its snapshot publishes nothing.
+	if err := group.Wait(); err != nil && ctx.Err() == nil && !errors.Is(err, snapshot.ErrBroken) {
+		r.engine.options.Warn(err.Error())
+	}
 }

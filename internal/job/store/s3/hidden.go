@@ -2,7 +2,6 @@ package s3
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"strings"
 
@@ -14,15 +13,7 @@ import (
 // With versioning, MinIO lists nothing below NAME/ while it keeps old versions of an object NAME. A listing of versions
 // has the same gap. The directory's marker still shows, if there is one, and each object can be read by its key.
 
-// isMinIO asks for an object that does not exist. The client passes on the server's name only in errors with a body.
-func (b *Bucket) isMinIO(ctx context.Context) bool {
-	body, _, _, err := b.s3.GetObject(ctx, b.name, b.prefix+store.WorkDir+"/probe", minio.GetObjectOptions{})
-	if err == nil {
-		body.Close()
-	}
-	response, _ := errors.AsType[minio.ErrorResponse](err)
-	return strings.HasPrefix(response.Server, "MinIO")
-}
+func (b *Bucket) isMinIO(ctx context.Context) bool { return b.isServer(ctx, "MinIO") }
 
 // MayHideObjects reports whether the bucket is known to be one whose listings can lack objects.
 func (b *Bucket) MayHideObjects(ctx context.Context) bool {
