@@ -54,7 +54,7 @@ type Client struct {
 	stats    *trafficStats
 	methods  atomic.Pointer[map[uint16]*methodStats] // by ID; copy-on-write, under mu
 	failures peerFailures
-	overload overloadDetector
+	redials  chan struct{} // semaphore; see dialInTurn
 	routes   routeTable
 	observer atomic.Pointer[func(TimedCall)] // see TimeCalls
 
@@ -71,6 +71,7 @@ func NewClient(cfg ClientConfig) *Client {
 		cfg.Log = zap.NewNop()
 	}
 	c := &Client{cfg: cfg, pools: map[poolKey]*connPool{}, routes: routeTable{routes: map[string]*route{}}}
+	c.redials = make(chan struct{}, maxRedials)
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.stats = newTrafficStats(cfg.Registerer, "benchfs_rpc_client_", "RPCs issued.",
 		"RPC latency observed by the client.")

@@ -331,8 +331,6 @@ func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 	start := time.Now()
 	tc, r, err := c.dialCurrentRoute(addr, k.offload)
 	d.err = err
-	took := time.Since(start)
-	overloadDelay := c.overload.recordDial(time.Now(), addr, took, err)
 	if err == nil {
 		// No caller has the connection yet, so the job's name precedes all calls.
 		c.announceJob(tc)
@@ -345,8 +343,8 @@ func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 	k.mu.Lock()
 	k.dialing = nil
 	if d.err != nil {
-		k.delays.Min, k.delays.Max = boundDialBackoff(d.err, took)
-		k.retryAt = time.Now().Add(backoff.Jitter(max(k.delays.Next(), overloadDelay)))
+		k.delays.Min, k.delays.Max = boundDialBackoff(d.err, min(time.Since(start), dialTimeout))
+		k.retryAt = time.Now().Add(backoff.Jitter(k.delays.Next()))
 		k.err = d.err
 	} else {
 		k.delays.Reset()
@@ -380,7 +378,7 @@ func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 func (c *Client) dialCurrentRoute(addr string, offload bool) (transport.Conn, *route, error) {
 	for {
 		r := c.getRoute(addr)
-		tc, err := c.dialRoute(r, offload)
+		tc, err := c.dialInTurn(r, offload)
 		if err == nil || !r.isReplaced() || c.ctx.Err() != nil {
 			c.recordDial(r, err)
 			return tc, r, err

@@ -2,50 +2,36 @@ package rpc
 
 import (
 	"errors"
-	"maps"
-	"sync"
-	"time"
 
 	"github.com/benchfs/benchfs/transport"
 )
 
-const (
-	// toleratedStalls is how many peers may stall without counting as overload. So many frozen nodes are an ordinary
-	// fault, and their return should be noticed at once.
-	toleratedStalls = 2
-	// maxOverloadDelay is how late a client may notice that an overload has ended.
-	maxOverloadDelay = 6 * dialTimeout
-	// stallMemory outlasts the longest delay and the dial that follows it.
-	stallMemory = maxOverloadDelay + 2*dialTimeout
-)
+// maxRedials is how many dials a client has under way to peers whose previous handshake has stalled. With only one, a
+// frozen node would delay the return of every other.
+const maxRedials = 2
 
-// overloadDetector spaces out the dials of a client whose peers are too slow to complete their handshakes.
+// dialInTurn is dialRoute, except that it waits for a turn if the previous handshake on r has stalled.
 //
 // A handshake that times out has cost both sides CPU time, and has achieved nothing. If each node of a cluster kept one
-// under way to each of its peers, these alone would keep the cluster overloaded. So the delay grows with the number of
-// such peers, and a client has only a few futile handshakes under way. The zero value is ready for use.
-type overloadDetector struct {
-	mu      sync.Mutex
-	stalled map[string]time.Time // by address, when the latest dial has stalled
-}
-
-// recordDial takes the result of a dial, and returns the least delay before the next dial to that address. The
-// delay is in proportion to the time that the dial took, so a server that refuses promptly is soon asked again.
-func (d *overloadDetector) recordDial(now time.Time, addr string, took time.Duration, err error) time.Duration {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-
-	// A dial to a host that is dead or cut off costs nothing, and a delay would prolong the outage.
-	if !errors.Is(err, transport.ErrSlowHandshake) && !errors.Is(err, transport.ErrBusy) {
-		delete(d.stalled, addr)
-		return 0
+// under way to each of its peers, these alone would keep the cluster overloaded. Unlike a longer backoff, a queue does
+// not delay the recovery: each turn ends at once when the peers respond again.
+func (c *Client) dialInTurn(r *route, offload bool) (transport.Conn, error) {
+	if r.hasStalled.Load() {
+		// The connections to one peer take one turn at a time, or a frozen peer could fill the queue.
+		r.redialing.Lock()
+		defer r.redialing.Unlock()
+	}
+	if r.hasStalled.Load() { // the dial before this one may have succeeded
+		select {
+		case c.redials <- struct{}{}:
+			defer func() { <-c.redials }()
+		case <-r.ctx.Done():
+			return nil, r.ctx.Err()
+		}
 	}
 
-	if d.stalled == nil {
-		d.stalled = map[string]time.Time{}
-	}
-	maps.DeleteFunc(d.stalled, func(_ string, at time.Time) bool { return now.Sub(at) > stallMemory })
-	d.stalled[addr] = now
-	excess := max(len(d.stalled)-toleratedStalls, 0)
-	return min(time.Duration(excess)*took, maxOverloadDelay)
+	// A dial to a host that is dead or cut off costs nothing, and needs no turn.
+	tc, err := c.dialRoute(r, offload)
+	r.hasStalled.Store(errors.Is(err, transport.ErrSlowHandshake) || errors.Is(err, transport.ErrBusy))
+	return tc, err
 }

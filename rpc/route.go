@@ -30,6 +30,9 @@ const (
 type route struct {
 	heard atomic.Pointer[time.Time] // the last keepalive tick at which one of its connections had received a frame
 
+	hasStalled atomic.Bool // see dialInTurn
+	redialing  sync.Mutex
+
 	addr   string
 	relay  string          // empty for the direct path
 	ctx    context.Context // canceled when the route is replaced or the client is closed

@@ -92,28 +92,33 @@ func (m *Member) searchLeader(ctx context.Context) {
 	defer cancel()
 
 	// Haste serves only to keep the lease. Once a whole search has failed, it would take CPU time from the election.
-	interval := searchInterval
-	if _, leader := m.cfg.Meta.Leader(); leader == "" {
-		interval = timing.MaxBackoff
-	}
+	// Each member is then asked once per search, at evenly spaced times, and any of them can name the new leader.
+	_, leader := m.cfg.Meta.Leader()
+	isUrgent := leader != ""
 
 	// Members are asked in parallel, since the former leader may hang for longer than our lease lasts.
 	var wg sync.WaitGroup
 	members := m.cfg.Meta.Members()
-	for _, member := range members {
+	for i, member := range members {
 		wg.Go(func() {
+			if !isUrgent {
+				backoff.Sleep(ctx, timing.NodeLease*time.Duration(i)/time.Duration(len(members)))
+			}
 			for ctx.Err() == nil {
 				err := m.follow(ctx, member.Addr, false)
-				// The leader may be a new member. The others are being asked anyway, and may hang.
+				// The leader may be a new member. An urgent search is asking the others anyway, which may hang.
 				st, ok := errors.AsType[*wire.Status](err)
 				isRedirected := func(o wire.Member) bool { return o.Addr == st.Addr }
-				if ok && st.Addr != "" && !slices.ContainsFunc(members, isRedirected) {
+				if ok && st.Addr != "" && (!isUrgent || !slices.ContainsFunc(members, isRedirected)) {
 					err = m.follow(ctx, st.Addr, false)
 				}
 				if err == nil {
 					cancel()
 				}
-				backoff.Sleep(ctx, interval)
+				if !isUrgent {
+					return
+				}
+				backoff.Sleep(ctx, searchInterval)
 			}
 		})
 	}
@@ -150,8 +155,19 @@ func selectPeers(peers []string, round int) (selected []string) {
 	return selected
 }
 
+// roundsPerSearch is the number of heartbeats during one call of searchLeader.
+const roundsPerSearch = int(timing.NodeLease / timing.HeartbeatInterval)
+
 // rediscover queries some peers, which may have moved, forced a new quorum, or replaced this node's replica.
 func (m *Member) rediscover(ctx context.Context, round int) {
+	// A storage-only node is asking the members already, and there may be hundreds of such nodes.
+	if m.cfg.Meta.IsFollowing() {
+		if round%roundsPerSearch != 0 {
+			return
+		}
+		round /= roundsPerSearch
+	}
+
 	leader, err := m.askPeers(ctx, selectPeers(m.listPeers(ctx), round), false)
 	if err != nil {
 		return

@@ -219,11 +219,25 @@ const newNodesPerCPU = 8
 // A join costs the leader several TLS handshakes. If all nodes share one host, they also take the leader's CPU time
 // while they wait, and with too many of them the leader misses Raft's heartbeats and has to step down.
 func splitStart(nodes []*node, isLocal bool, cpus int) [][]*node {
-	// Any former member may be needed for a quorum, and one that returned late would be marked as down.
-	if !isLocal || slices.ContainsFunc(nodes, func(n *node) bool { return !n.IsNew }) {
+	if !isLocal {
 		return [][]*node{nodes}
 	}
-	return slices.Collect(slices.Chunk(nodes, newNodesPerCPU*cpus))
+
+	batches := [][]*node{nil}
+	count := 0 // of the new nodes so far
+	for _, n := range nodes {
+		// Any former member may be needed for a quorum, and one that returned late would be marked as down.
+		i := 0
+		if n.IsNew {
+			i = count / (newNodesPerCPU * cpus)
+			count++
+		}
+		if i == len(batches) {
+			batches = append(batches, nil)
+		}
+		batches[i] = append(batches[i], n)
+	}
+	return batches
 }
 
 // awaitCluster connects to the cluster, and calls [localcluster.WaitUp].

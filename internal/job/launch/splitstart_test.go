@@ -22,7 +22,7 @@ func TestSplitStart(t *testing.T) {
 	}
 
 	nodes[19].IsNew = false
-	if n := len(splitStart(nodes, true, 1)); n != 1 {
-		t.Errorf("a restart takes %d batches, want 1", n)
+	if batches = splitStart(nodes, true, 1); len(batches) < 2 || !slices.Contains(batches[0], nodes[19]) {
+		t.Errorf("the nodes start as %v, want batches with the former member in the first", batches)
 	}
 }
