@@ -73,7 +73,7 @@ func testDestination(t *testing.T, server *storage.Server) {
 		}
 
 		// Nobody else has changed the destination, so any report of a difference is false.
-		for _, alarm := range []string{"no longer has", "since the last job", "as they were saved", "checksums"} {
+		for _, alarm := range []string{"earlier job of", "no longer has", "the last job", "were saved", "checksums"} {
 			if strings.Contains(start, alarm) {
 				t.Errorf("job %d says %q:\n%s", i, alarm, out)
 			}

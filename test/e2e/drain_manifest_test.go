@@ -27,7 +27,7 @@ func TestRestoreReconcilesWithManifest(t *testing.T) {
 		"no longer has 2 files or directories of earlier jobs, such as 'empty', 'purged';",
 		"since the last job, such as 'edited';",
 		"not as they were saved, such as 'private', 'step';",
-		"/bare' has no manifest",
+		"/bare' has 4 files that no earlier job of yours has recorded",
 		"/earlier-mount', or make the link relative",
 		"remove .benchfs/manifest.*",
 	} {
@@ -40,6 +40,24 @@ func TestRestoreReconcilesWithManifest(t *testing.T) {
 	sh(t, j.dir, "mkdir all; mv out all")
 	j.runScript(0, "--drain all:/all", "rm -r all/out")
 	sh(t, j.dir, `[ "$(ls -A all)" = .benchfs ]`)
+}
+
+func TestUndoSaysWhatStaysChanged(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	undo := func() string { return sh(t, j.dir, Build(t)+"/benchfs drain undo out 2>&1") }
+	const gap = "those changes remain"
+
+	j.runScript(0, "--drain out:/out", "cd out; mkdir dir; echo a >a; ln a link")
+	j.runScript(1, "--drain out:/out", "rm out/link; exit 1")
+	if out := undo(); !strings.Contains(out, "link' was a hard link") || strings.Contains(out, gap) {
+		t.Errorf("the undo should warn only of the link:\n%s", out)
+	}
+
+	j.runScript(1, "--drain out:/out", "chmod 711 out/dir; benchfs drain wait; exit 1")
+	if out := undo(); !strings.Contains(out, gap) {
+		t.Errorf("the undo does not warn of the later job's change:\n%s", out)
+	}
 }
 
 func TestDeletedPrefixesStayDeleted(t *testing.T) {

@@ -228,22 +228,24 @@ func TestCompare(t *testing.T) {
 	for _, tt := range []struct {
 		name     string
 		old, now Manifest
-		want     string // changed, altered, unverified
+		want     string // contents, attributes, unverified, added
 	}{
-		{"untouched", one(saved), one(saved), "{[] [] []}"},
-		{"touched and read", one(saved), one(Entry{Mode: 0o644, Size: 1, Version: "2", Sums: "a"}), "{[] [] []}"},
-		{"touched and not read", one(saved), one(Entry{Mode: 0o644, Size: 1, Version: "2"}), "{[a] [] []}"},
-		{"edited", one(saved), one(Entry{Mode: 0o644, Size: 1, Version: "2", Sums: "b"}), "{[a] [] []}"},
-		{"emptied", one(saved), one(Entry{Mode: 0o644, Version: "2"}), "{[a] [] []}"},
-		{"copied with its mtime", one(saved), one(Entry{Mode: 0o600, Size: 1, Version: "1", Sums: "a"}), "{[] [a] []}"},
-		{"added and read", nil, one(saved), "{[] [] []}"},
-		{"added and not read", nil, one(Entry{Size: 1}), "{[] [] [a]}"},
-		{"saved without checksums", one(Entry{Size: 1}), one(Entry{Size: 1}), "{[] [] [a]}"},
-		{"symlink became a file", one(Entry{Mode: fs.ModeSymlink}), one(saved), "{[] [a] []}"},
-		{"directory", one(Entry{Mode: fs.ModeDir}), one(Entry{Mode: fs.ModeDir | 0o755, Version: "2"}), "{[] [a] []}"},
-		{"links split", linked, Manifest{"a": {}, "b": {}}, "{[] [a b] []}"},
-		{"links kept", linked, Manifest{"a": {LinkGroup: "h"}, "b": {LinkGroup: "h"}}, "{[] [] []}"},
-		{"link removed", linked, one(Entry{}), "{[] [] []}"},
+		{"untouched", one(saved), one(saved), "{[] [] [] []}"},
+		{"touched and read", one(saved), one(Entry{Mode: 0o644, Size: 1, Version: "2", Sums: "a"}), "{[] [] [] []}"},
+		{"touched and not read", one(saved), one(Entry{Mode: 0o644, Size: 1, Version: "2"}), "{[a] [] [] []}"},
+		{"edited", one(saved), one(Entry{Mode: 0o644, Size: 1, Version: "2", Sums: "b"}), "{[a] [] [] []}"},
+		{"emptied", one(saved), one(Entry{Mode: 0o644, Version: "2"}), "{[a] [] [] []}"},
+		{"copied with mtime", one(saved), one(Entry{Mode: 0o600, Size: 1, Version: "1", Sums: "a"}), "{[] [a] [] []}"},
+		{"added and read", nil, one(saved), "{[] [] [] [a]}"},
+		{"added and not read", nil, one(Entry{Size: 1}), "{[] [] [] [a]}"},
+		{"saved without checksums", one(Entry{Size: 1}), one(Entry{Size: 1}), "{[] [] [a] []}"},
+		{"symlink became a file", one(Entry{Mode: fs.ModeSymlink}), one(saved), "{[] [a] [] []}"},
+		{"directory", one(Entry{Mode: fs.ModeDir}), one(Entry{Mode: fs.ModeDir | 0o755}), "{[] [a] [] []}"},
+		{"setgid dropped", one(Entry{Mode: fs.ModeSetgid}), one(Entry{}), "{[] [] [] []}"},
+		{"links split", linked, Manifest{"a": {}, "b": {}}, "{[] [a b] [] []}"},
+		{"links merged", Manifest{"a": {}, "b": {}}, linked, "{[] [a b] [] []}"},
+		{"links kept", linked, Manifest{"a": {LinkGroup: "h"}, "b": {LinkGroup: "h"}}, "{[] [] [] []}"},
+		{"link removed", linked, one(Entry{}), "{[] [] [] []}"},
 	} {
 		if got := fmt.Sprint(tt.old.Compare(tt.now)); got != tt.want {
 			t.Errorf("%s: got %s, want %s", tt.name, got, tt.want)

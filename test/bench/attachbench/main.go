@@ -22,7 +22,7 @@ var (
 	peer     = flag.Bool("rclone", true, "also measure rclone")
 	percent  = flag.Int("percent", 100, "scale the sizes and counts of the drain's parts, for a trial run")
 	shards   = flag.Int("shards", 4, "how many large files fill a disk in the parts excess-dir and excess-s3")
-	duplex   = flag.Bool("duplex", false, "give a destination's reads and writes the bandwidth each, as a network does")
+	duplex   = flag.Bool("duplex", false, "limit a destination's reads and writes separately, as a network does")
 	interval = flag.Duration("interval", 0, "--drain-interval while pauses are measured; 0 leaves its default")
 )
 

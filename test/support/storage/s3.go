@@ -3,6 +3,7 @@ package storage
 import (
 	"fmt"
 	"net/http"
+	"slices"
 	"strings"
 
 	"github.com/minio/minio-go/v7"
@@ -27,13 +28,15 @@ func (s *Server) startSeaweedFS() {
 	command := "weed server -dir=$PWD -ip=127.0.0.1 -ip.bind=127.0.0.1 -s3 -s3.port.iceberg=0 " +
 		"-master.telemetry=false -master.volumeSizeLimitMB=1024 -volume.max=100 " +
 		"-filer.localSocket=$PWD/filer.sock -s3.localSocket=$PWD/s3.sock"
-	for i, role := range []string{"s3", "master", "volume", "filer"} {
+	roles := []string{"s3", "master", "volume", "filer"}
+	for i, role := range roles {
 		command += fmt.Sprintf(" -%s.port=%d -%[1]s.port.grpc=%[3]d", role, port+2*i, port+2*i+1)
 	}
 	s.startS3(command, fmt.Sprint("127.0.0.1:", port))
 
-	// Each job asks for this setting at its start. Without it, the server deletes a file that replaces a directory.
-	filer := fmt.Sprintf("http://127.0.0.1:%d/buckets/%s?tagging", port+6, s3server.Bucket)
+	// The manual recommends this setting. Without it, the server deletes a file that replaces a directory.
+	filerPort := port + 2*slices.Index(roles, "filer")
+	filer := fmt.Sprintf("http://127.0.0.1:%d/buckets/%s?tagging", filerPort, s3server.Bucket)
 	request, err := http.NewRequestWithContext(s.t.Context(), http.MethodPut, filer, nil)
 	s.must(err)
 	request.Header.Set("Seaweed-X-Amz-Allow-Empty-Folders", "true")

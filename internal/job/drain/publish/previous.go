@@ -33,11 +33,12 @@ type set struct {
 	// that too, may expire first.
 	Inherited map[string]string
 
-	Untouched uint64 // see hashUntouched
+	OthersHash uint64   // see hashOthers
+	Unlinked   []string // see listUnlinked
 
 	item      item
 	isCorrupt bool // the index is unreadable, so only the user can tell what the files are
-	hasGap    bool // of the sets that are combined for an undo: they lack some changes since the first
+	hasGap    bool // see [Undone].HasGap; only loadSince sets it
 }
 
 // oldFile is what a path had before a set. Its Version is None if the path was unused.
@@ -96,15 +97,40 @@ func (s *set) addFile(later *oldFile) {
 	f.NowSums = later.NowSums
 }
 
-// hashUntouched returns a hash of the files in m that s has not changed. An undo leaves those alone, so it leads back
+// hashOthers returns a hash of the entries in m that s has not changed. An undo leaves those alone, so it leads back
 // to the state before s only if they still have the same hash.
-func (s *set) hashUntouched(m manifest.Manifest) (sum uint64) {
+func (s *set) hashOthers(m manifest.Manifest) (sum uint64) {
 	for name, e := range m {
-		if s.Files[name] == nil && !e.Mode.IsDir() && e.Version != None {
-			sum += xxhash.Sum64String(name + "\x00" + e.Version) // addition does not depend on the order
+		// Addition does not depend on the order. The version of a directory says nothing that its entries do not.
+		_, hasDir := s.Dirs[name]
+		switch {
+		case s.Files[name] != nil || hasDir:
+		case e.Mode.IsDir():
+			sum += xxhash.Sum64String(fmt.Sprintln(name, e.Mode.Perm()))
+		default:
+			sum += xxhash.Sum64String(fmt.Sprintln(name, e.Mode.Perm(), e.Version))
 		}
 	}
 	return sum
+}
+
+// listUnlinked returns the sorted paths of s that were hard links of a file in m that s has not changed. An undo brings
+// them back as copies, since the other file may have been edited by then.
+func (s *set) listUnlinked(m manifest.Manifest) (names []string) {
+	stays := map[string]bool{} // by link group
+	for name, e := range m {
+		if e.LinkGroup != "" && s.Files[name] == nil {
+			stays[e.LinkGroup] = true
+		}
+	}
+
+	for name, f := range s.Files {
+		if f.Recorded != nil && stays[f.Recorded.LinkGroup] {
+			names = append(names, name)
+		}
+	}
+	slices.Sort(names)
+	return names
 }
 
 func (s *set) addDir(d dirStep) {
@@ -198,8 +224,8 @@ func (t *txn) extendSet(ctx context.Context) error {
 		return err
 	}
 
-	// The manifest still describes the old versions. Without it, an undo only lacks their checksums, which is no reason
-	// to hold back the job's last results.
+	// The manifest still describes the old versions. Without it, an undo can verify neither them nor its outcome,
+	// which is no reason to hold back the job's last results.
 	recorded, err := t.dest.ReadManifest(ctx)
 	if err != nil {
 		t.dest.warn("the old versions are kept without their checksums: " + err.Error())
@@ -240,7 +266,8 @@ func (t *txn) extendSet(ctx context.Context) error {
 		s.IsPartial = t.Continues
 	}
 	s.Last = t.item.id
-	s.Untouched = s.hashUntouched(recorded)
+	s.OthersHash = s.hashOthers(recorded)
+	s.Unlinked = s.listUnlinked(recorded)
 	s.InS3 = t.dest.location.IsS3()
 	return t.saveSet(ctx, s)
 }

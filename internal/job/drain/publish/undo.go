@@ -1,9 +1,11 @@
 package publish
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"maps"
 	"slices"
 	"strings"
@@ -23,8 +25,9 @@ type Undone struct {
 	Reverse   string // the set whose undo reverses this one
 	Conflicts []Conflict
 	Lost      []string // paths that are left as they are, because their old versions no longer exist
+	Unlinked  []string // paths that were hard links, and have come back as separate files
 	IsPartial bool     // the set lacks its first transactions, whose changes therefore stay
-	HasGap    bool     // later jobs have made or found changes that no set has, and that therefore stay
+	HasGap    bool     // other paths may have changed since the set was made, and those changes stay
 }
 
 // Undo brings back what a set has replaced or removed, and removes what it has added. It destroys nothing, since it
@@ -85,6 +88,7 @@ func (d *Dest) undo(ctx context.Context, items []item, id string) (Undone, error
 	conflicts := slices.Concat(d.recovery.Conflicts, results[0].Conflicts)
 	return Undone{
 		ID: chosen.id, Reverse: p.Keep, Conflicts: conflicts, Lost: lost, IsPartial: s.IsPartial, HasGap: s.hasGap,
+		Unlinked: s.Unlinked,
 	}, nil
 }
 
@@ -184,6 +188,8 @@ func (d *Dest) loadSince(ctx context.Context, chosen item) (*set, error) {
 	all := newSet(chosen)
 	all.IsPartial = sets[first].IsPartial
 	for _, s := range sets[first:] {
+		all.hasGap = all.hasGap || s.isCorrupt
+		all.Unlinked = append(all.Unlinked, s.Unlinked...)
 		for _, f := range s.Files {
 			all.addFile(f)
 		}
@@ -193,7 +199,7 @@ func (d *Dest) loadSince(ctx context.Context, chosen item) (*set, error) {
 	}
 
 	// Plain stage-outs share their destination with other jobs on purpose.
-	if !chosen.job.isDrain() {
+	if all.hasGap || !chosen.job.isDrain() {
 		return all, nil
 	}
 
@@ -207,9 +213,20 @@ func (d *Dest) loadSince(ctx context.Context, chosen item) (*set, error) {
 		return nil, err
 	}
 	for name, f := range all.Files {
-		outcome[name] = f.Entry
+		if f.Version == None {
+			delete(outcome, name)
+		} else {
+			outcome[name] = *cmp.Or(f.Recorded, &f.Entry)
+		}
 	}
-	all.hasGap = sets[first].hashUntouched(outcome) != sets[first].Untouched
+	for name, dir := range all.Dirs {
+		if dir.Existed {
+			outcome[name] = manifest.Entry{Mode: fs.ModeDir | dir.Old.Mode}
+		} else if outcome[name].Mode.IsDir() {
+			delete(outcome, name)
+		}
+	}
+	all.hasGap = sets[first].hashOthers(outcome) != sets[first].OthersHash
 	return all, nil
 }
 

@@ -485,7 +485,7 @@ func TestAbsentTopLeavesDestination(t *testing.T) {
 
 		f.must(f.job.Rename("/new", "/out"), f.runRound())
 		f.checkState("dst", f.describe("/out"))
-		if len(f.warnings) != 2 || !strings.Contains(f.warnings[0], "has no manifest") ||
+		if len(f.warnings) != 2 || !strings.Contains(f.warnings[0], "no earlier job of yours") ||
 			!strings.Contains(f.warnings[1], "/mnt/scratch") {
 			f.t.Errorf("warnings: %q", f.warnings)
 		}

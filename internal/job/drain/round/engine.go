@@ -263,8 +263,8 @@ func (e *Engine) reportRecovery(o *output, top string, r publish.Recovery) {
 
 	// S3 cannot fence a request that is about to be sent. The other job names the objects when it continues, but may be
 	// killed before it can.
-	if r.RolledForward && r.TakenFrom != "" && o.location.IsS3() {
-		e.options.Warn("if " + r.TakenFrom + " is only suspended, kill it with SIGKILL; " +
+	if r.RolledForward && o.location.IsS3() {
+		e.options.Warn("if that run is only suspended, kill it with SIGKILL; " +
 			"its pending requests could otherwise replace or delete newer results")
 	}
 	for _, c := range r.Conflicts {

@@ -120,26 +120,20 @@ func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Pro
 // reportDifferences names what a job has restored, but cannot show to be what an earlier job has saved.
 func (e *Engine) reportDifferences(o *output, recorded, restored manifest.Manifest) {
 	top := o.quotePath(".")
-	if len(recorded) == 0 {
-		for _, entry := range restored {
-			if !entry.Mode.IsDir() {
-				e.options.Warn(top + " has no manifest from an earlier job of yours, so this job takes the " +
-					"contents, links and permissions of the files there as they are")
-				break
-			}
-		}
-		return
-	}
-
 	d := recorded.Compare(restored)
-	if len(d.Changed) > 0 {
+	if len(d.Added) > 0 {
+		e.options.Warn(fmt.Sprintf("%s has %s that no earlier job of yours has recorded, such as %s; "+
+			"this job takes the present contents, links and permissions as correct",
+			top, english.Plural(len(d.Added), "file", "files"), quoteSome(d.Added)))
+	}
+	if len(d.Contents) > 0 {
 		e.options.Warn(fmt.Sprintf("something has edited, copied or touched %s in %s since the last job, such as %s; "+
 			"this job takes the present contents as correct",
-			english.Plural(len(d.Changed), "file", "files"), top, quoteSome(d.Changed)))
+			english.Plural(len(d.Contents), "file", "files"), top, quoteSome(d.Contents)))
 	}
-	if len(d.Altered) > 0 {
+	if len(d.Attributes) > 0 {
 		e.options.Warn(fmt.Sprintf("%s has %s whose links or permissions are not as they were saved, such as %s; "+
-			"if you did not intend that, repair them", top, countPaths(d.Altered), quoteSome(d.Altered)))
+			"if you did not intend that, repair them", top, countPaths(d.Attributes), quoteSome(d.Attributes)))
 	}
 	if len(d.Unverified) > 0 {
 		e.options.Warn(fmt.Sprintf("%s has %s without checksums, such as %s; this job reads such files unverified",

@@ -138,6 +138,6 @@ func (r *Round) finishSums(ctx context.Context, p *part) {
 
 	// A round that was canceled or has lost its snapshot publishes nothing.
 	if err := group.Wait(); err != nil && ctx.Err() == nil && !errors.Is(err, snapshot.ErrBroken) {
-		r.engine.options.Warn(err.Error())
+		r.engine.options.Warn(err.Error() + "; other files of this round may be affected too")
 	}
 }

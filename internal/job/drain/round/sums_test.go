@@ -115,7 +115,7 @@ func TestUserMayRemoveWhatWasOnlyRestored(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.do("dst/refs/main=1 dst/refs/lock= dst/mixed/deep/old=1")
 		f.start("job", "+dst:/out")
-		f.warnings = nil // the restore has said that there is no manifest
+		f.warnings = nil // the restore has named the user's files
 		f.do("/out/mixed/deep/new=2")
 		f.must(f.runRound(), os.RemoveAll(f.local("dst/refs")), os.RemoveAll(f.local("dst/mixed")))
 
