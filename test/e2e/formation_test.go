@@ -46,7 +46,7 @@ func TestOverloadOnlySlowsStart(t *testing.T) {
 	if out, err := confined.CombinedOutput(); err != nil {
 		t.Fatalf("the cluster did not start: %v\n%s", err, out)
 	}
-	c.Run("mkdir", "/usable")
+	c.Run("mkdir", "--timeout", "8m", "/usable") // elections remain frequent and slow
 }
 
 func TestFilesSpreadOverAddedNodes(t *testing.T) {

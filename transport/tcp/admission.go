@@ -22,16 +22,29 @@ func (g handshakeGate) enter() { g <- struct{}{} }
 
 func (g handshakeGate) leave() { <-g }
 
-// gatedConn gives up its slot for the duration of each read and write.
+// gatedConn gives up its slot whenever it may have to wait for the peer.
 type gatedConn struct {
 	net.Conn
 	gate handshakeGate
 }
 
 func (c *gatedConn) Read(p []byte) (int, error) {
-	c.gate.leave()
-	defer c.gate.enter()
+	// Data that has arrived is read without queueing again. Otherwise a whole burst of clients would pass the check of
+	// their waiting time before the work on any of them begins.
+	if !hasUnreadData(c.Conn) {
+		c.gate.leave()
+		defer c.gate.enter()
+	}
 	return c.Conn.Read(p)
+}
+
+// hasUnreadData reports whether a read of nc is known not to block.
+func hasUnreadData(nc net.Conn) bool {
+	var bytes int
+	if raw := findSocket(nc); raw != nil {
+		_ = raw.Control(func(fd uintptr) { bytes, _ = unix.IoctlGetInt(int(fd), unix.SIOCINQ) }) // 0 after an error
+	}
+	return bytes > 0
 }
 
 func (c *gatedConn) Write(p []byte) (int, error) {

@@ -164,11 +164,16 @@ func (l *Listener) handshake(
 	if l.cfg.TLS != nil {
 		// The backlog is served in order. Under overload, we would spend all CPU time on clients that time out
 		// before their handshake ends, and none would get in. Refusing the old ones is cheap, and lets us catch up.
-		if wait := measureBacklogWait(nc); wait > l.cfg.HandshakeTimeout/2 {
+		// The queue at the gate counts too, and most of the client's time must be left for the later steps.
+		l.gate.enter()
+		if wait := measureBacklogWait(nc); wait > l.cfg.HandshakeTimeout/4 {
+			l.gate.leave()
 			refuse(nc, newRefusal(resultBusy), true)
 			return 0, "", fmt.Errorf("%w, or this node was paused: the peer has waited for %v", transport.ErrBusy, wait)
 		}
-		if err := c.startTLS(context.Background(), l.cfg.TLS, l.gate); err != nil {
+		err := c.startTLS(context.Background(), l.cfg.TLS, l.gate)
+		l.gate.leave()
+		if err != nil {
 			if isPlaintextHello(err) {
 				refuse(nc, newRefusal(resultTLSRequired), false)
 			}

@@ -20,7 +20,7 @@ type tlsConn struct {
 	writeMu sync.Mutex // held from the start of a batch to its end
 }
 
-// handshakeTLS returns a TLS connection over nc. A server passes its gate, and a client nil.
+// handshakeTLS returns a TLS connection over nc. A server passes its gate, which it has entered, and a client nil.
 func handshakeTLS(ctx context.Context, nc net.Conn, cfg *tls.Config, gate handshakeGate) (*tlsConn, error) {
 	// The handshake is not batched, so that a peer without credentials cannot make us hold a large buffer.
 	c := &tlsConn{batch: &batchConn{Conn: nc}}
@@ -29,8 +29,6 @@ func handshakeTLS(ctx context.Context, nc net.Conn, cfg *tls.Config, gate handsh
 	} else {
 		c.batch.Conn = &gatedConn{nc, gate}
 		c.Conn = tls.Server(keylimit.Wrap(c.batch), cfg)
-		gate.enter()
-		defer gate.leave()
 	}
 	if err := c.HandshakeContext(ctx); err != nil {
 		return nil, err
