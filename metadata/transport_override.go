@@ -1,6 +1,7 @@
 package metadata
 
 import (
+	"errors"
 	"io"
 	"sync"
 
@@ -15,6 +16,7 @@ import (
 type overrideTransport struct {
 	Transport
 	overrides sync.Map // raft.ServerID to addressOverride
+	preVotes  sync.Map // its keys are the addresses to which a pre-vote request is under way
 }
 
 type addressOverride struct{ from, to raft.ServerAddress }
@@ -55,8 +57,17 @@ func (m *overrideTransport) RequestVote(
 func (m *overrideTransport) RequestPreVote(
 	id raft.ServerID, addr raft.ServerAddress, req *raft.RequestPreVoteRequest, resp *raft.RequestPreVoteResponse,
 ) error {
-	return m.Transport.RequestPreVote(id, m.resolveAddress(id, addr), req, resp)
+	// A candidate asks again after each election timeout, and each concurrent request needs a new connection. Among
+	// slow members, those handshakes would take all CPU time, so that no request ever completed.
+	addr = m.resolveAddress(id, addr)
+	if _, isPending := m.preVotes.LoadOrStore(addr, nil); isPending {
+		return errPreVotePending
+	}
+	defer m.preVotes.Delete(addr)
+	return m.Transport.RequestPreVote(id, addr, req, resp)
 }
+
+var errPreVotePending = errors.New("the member has not responded to the previous request yet")
 
 // InstallSnapshot implements [raft.Transport].
 func (m *overrideTransport) InstallSnapshot(

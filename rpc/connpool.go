@@ -252,7 +252,7 @@ func boundDialBackoff(err error, took time.Duration) (least, most time.Duration)
 
 	// The server is alive, and the time until its refusal shows how far behind it is. Clients that came back sooner
 	// would keep its backlog full, so that every handshake would start too late to complete.
-	return max(minDialBackoff, took), max(maxDialBackoff, 4*took)
+	return max(minDialBackoff, took), min(max(maxDialBackoff, 16*took), 4*dialTimeout)
 }
 
 // current returns the connection if it accepts new calls, and nil otherwise.
