@@ -243,9 +243,6 @@ func undo(ctx context.Context, a *app.App, arg, id string) error {
 		a.Warn("other files may have been added, changed or removed since that job; no old versions of them are " +
 			"kept, so those changes remain; check the destination before you resume")
 	}
-	for _, name := range u.Unlinked {
-		a.Warn(filetree.Quote(store.JoinAddress(top, name)) + " was a hard link, and has come back as a separate file")
-	}
 	lost := []string{}
 	for _, name := range u.Lost {
 		name = store.JoinAddress(top, name)

@@ -65,7 +65,8 @@ type evidence struct {
 
 	storage storage.Kind // each job must announce its limits
 
-	lossyFrom int64 // the time of the first fault by which a mount may lose changes, or 0
+	lossyFrom   int64 // the time of the first fault by which a mount may lose changes, or 0
+	adoptedFrom int64 // the start of the first later job that was killed before its programs ran, or 0
 
 	// How long before or after its call the file system may stamp an mtime.
 	early, late time.Duration
@@ -215,7 +216,8 @@ func (c *comparison) diffAttributes(s state, names map[string]ino) (diffs []stri
 		nameByIno[i] = name
 		nameByFile[got.File] = name
 
-		if (got.Bare || got.Adopted) && want.mayBeBare || got.Bare && isDir(got.Mode) && c.job.storage.LosesMarkers {
+		isAdopted := got.Adopted || isDir(got.Mode) && c.job.adoptedFrom != 0 && c.sample.begin >= c.job.adoptedFrom
+		if (got.Bare || isAdopted) && want.mayBeBare || got.Bare && isDir(got.Mode) && c.job.storage.LosesMarkers {
 			continue
 		}
 		if got.Mode != want.mode {

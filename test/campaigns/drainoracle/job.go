@@ -77,6 +77,7 @@ func (r *runner) runJob(p jobPlan) (err error) {
 	defer stopReading()
 
 	logged := len(r.readLog())
+	launched := now()
 	if err := j.launch(); err != nil {
 		return err
 	}
@@ -88,6 +89,8 @@ func (r *runner) runJob(p jobPlan) (err error) {
 	j.counts.add("seeds", 1)
 	j.counts.add("seeds on "+j.storage.Name, 1)
 	if !ok {
+		// The previous history continues, but as in checkRestore, this job may have stored markers for bare prefixes.
+		j.evidence.adoptedFrom = cmp.Or(j.evidence.adoptedFrom, launched)
 		if status := j.awaitStatus(); status != statusKilled || j.crash == "" {
 			j.report(needlessFailure, "the job did not start: status %d", status)
 		}

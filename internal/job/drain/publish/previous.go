@@ -33,8 +33,7 @@ type set struct {
 	// that too, may expire first.
 	Inherited map[string]string
 
-	OthersHash uint64   // see hashOthers
-	Unlinked   []string // see listUnlinked
+	OthersHash uint64 // see hashOthers
 
 	item      item
 	isCorrupt bool // the index is unreadable, so only the user can tell what the files are
@@ -114,23 +113,29 @@ func (s *set) hashOthers(m manifest.Manifest) (sum uint64) {
 	return sum
 }
 
-// listUnlinked returns the sorted paths of s that were hard links of a file in m that s has not changed. An undo brings
-// them back as copies, since the other file may have been edited by then.
-func (s *set) listUnlinked(m manifest.Manifest) (names []string) {
-	stays := map[string]bool{} // by link group
-	for name, e := range m {
-		if e.LinkGroup != "" && s.Files[name] == nil {
-			stays[e.LinkGroup] = true
+// addOtherLinks adds the paths in m that are hard links of the files that s has just kept, and that have not changed.
+// An undo makes a new inode, so it has to replace all names of the old one, or they would become separate files.
+func (s *set) addOtherLinks(kept []*oldFile, m manifest.Manifest) {
+	byGroup := map[string]*oldFile{}
+	for _, f := range kept {
+		if f.Recorded != nil && f.Recorded.LinkGroup != "" && f.Copy.Path != "" {
+			byGroup[f.Recorded.LinkGroup] = f
 		}
 	}
 
-	for name, f := range s.Files {
-		if f.Recorded != nil && stays[f.Recorded.LinkGroup] {
-			names = append(names, name)
+	for name, e := range m {
+		f := byGroup[e.LinkGroup]
+		if f == nil || s.Files[name] != nil {
+			continue
 		}
+
+		link := *f
+		link.Path = name
+		link.Version = e.Version
+		link.Now = e.Version
+		link.NowSums = e.Sums
+		s.addFile(&link)
 	}
-	slices.Sort(names)
-	return names
 }
 
 func (s *set) addDir(d dirStep) {
@@ -250,6 +255,9 @@ func (t *txn) extendSet(ctx context.Context) error {
 		}
 		s.addFile(f)
 	}
+	if t.Exact {
+		s.addOtherLinks(files, recorded)
+	}
 
 	dirs, err := t.listOldDirs(ctx, recorded)
 	if err != nil {
@@ -267,7 +275,6 @@ func (t *txn) extendSet(ctx context.Context) error {
 	}
 	s.Last = t.item.id
 	s.OthersHash = s.hashOthers(recorded)
-	s.Unlinked = s.listUnlinked(recorded)
 	s.InS3 = t.dest.location.IsS3()
 	return t.saveSet(ctx, s)
 }

@@ -25,7 +25,6 @@ type Undone struct {
 	Reverse   string // the set whose undo reverses this one
 	Conflicts []Conflict
 	Lost      []string // paths that are left as they are, because their old versions no longer exist
-	Unlinked  []string // paths that were hard links, and have come back as separate files
 	IsPartial bool     // the set lacks its first transactions, whose changes therefore stay
 	HasGap    bool     // other paths may have changed since the set was made, and those changes stay
 }
@@ -88,7 +87,6 @@ func (d *Dest) undo(ctx context.Context, items []item, id string) (Undone, error
 	conflicts := slices.Concat(d.recovery.Conflicts, results[0].Conflicts)
 	return Undone{
 		ID: chosen.id, Reverse: p.Keep, Conflicts: conflicts, Lost: lost, IsPartial: s.IsPartial, HasGap: s.hasGap,
-		Unlinked: s.Unlinked,
 	}, nil
 }
 
@@ -189,7 +187,6 @@ func (d *Dest) loadSince(ctx context.Context, chosen item) (*set, error) {
 	all.IsPartial = sets[first].IsPartial
 	for _, s := range sets[first:] {
 		all.hasGap = all.hasGap || s.isCorrupt
-		all.Unlinked = append(all.Unlinked, s.Unlinked...)
 		for _, f := range s.Files {
 			all.addFile(f)
 		}
