@@ -21,13 +21,13 @@ func TestManyNodesStartAtOnce(t *testing.T) {
 	}
 }
 
-// All nodes share one CPU with each other and with 16 busy loops. With far more, the leader waits longer for the CPU
-// than Raft's election timeout allows.
+// All nodes share one CPU with each other and with 8 busy loops, which leaves the leader about 5 % of it. With 16, the
+// heartbeats of so many nodes use up the leader's share, and not even a running cluster keeps its leader.
 func TestOverloadOnlySlowsStart(t *testing.T) {
 	tier.Require(t, tier.Long)
 	const nodes = 64
 	cpu := strings.TrimSpace(sh(t, t.TempDir(), `awk '{ print $39 }' /proc/self/stat`))
-	for range 16 {
+	for range 8 {
 		loop := exec.CommandContext(t.Context(), "taskset", "-c", cpu,
 			"bash", "-ec", "while ((SECONDS < 500)); do :; done")
 
