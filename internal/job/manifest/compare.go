@@ -7,7 +7,7 @@ import (
 
 // Differences has the paths for which a manifest cannot vouch, each list sorted.
 //
-// Nothing tells the user's edit from the damage of a careless copy, or from a late write of a job that was suspended.
+// Nothing tells the user's edit from the losses of a careless copy, or from a late write of a job that was suspended.
 // So a job accepts each difference, and names it.
 type Differences struct {
 	Contents   []string // files that may have other contents than were recorded
