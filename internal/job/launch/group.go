@@ -193,7 +193,8 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 	}
 	var err error
 	for _, batch := range splitStart(g.nodes, a.isLocal(), runtime.GOMAXPROCS(0)) {
-		if err = startAll(starting, batch, startDaemon); err != nil {
+		err = startAll(starting, batch, startDaemon)
+		if err != nil {
 			break
 		}
 	}

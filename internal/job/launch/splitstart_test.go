@@ -22,7 +22,8 @@ func TestSplitStart(t *testing.T) {
 	}
 
 	nodes[19].IsNew = false
-	if batches = splitStart(nodes, true, 1); len(batches) < 2 || !slices.Contains(batches[0], nodes[19]) {
+	batches = splitStart(nodes, true, 1)
+	if len(batches) < 2 || !slices.Contains(batches[0], nodes[19]) {
 		t.Errorf("the nodes start as %v, want batches with the former member in the first", batches)
 	}
 }
