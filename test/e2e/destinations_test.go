@@ -83,14 +83,19 @@ func testDestination(t *testing.T, server *storage.Server) {
 		}
 	}
 
-	// The job removes an empty directory, which another program has replaced by a file.
+	// The job removes an empty directory, which another program has replaced by a file. Then the job replaces a
+	// directory into which that program has put a file.
 	if server.IsS3 {
 		_, err := run(0, "--drain $DST/swap:/out", `mkdir out/theirs out/ours; benchfs drain wait
 			request() { curl -fsS --aws-sigv4 aws:amz:us-east-1:s3 -u $AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY \
 				-H x-amz-content-sha256:UNSIGNED-PAYLOAD "$@"; }
 			url=$AWS_ENDPOINT_URL/`+s3server.Bucket+`/swap
 			request -X DELETE $url/theirs/; request -T /etc/passwd $url/theirs
-			rmdir out/theirs out/ours; echo new >out/ours; benchfs drain wait; request $url/theirs; request $url/ours`)
+			rmdir out/theirs out/ours; echo new >out/ours; benchfs drain wait; request $url/theirs; request $url/ours
+			mkdir -p out/shared/sub; benchfs drain wait; request -T /etc/passwd $url/shared/sub/implied/file
+			rm -r out/shared; echo new >out/shared; benchfs drain wait; request $url/shared | grep new`)
+		mustSucceed(t, err)
+		_, err = run(0, "--drain $DST/swap:/out", "cmp /etc/passwd out/.shared.benchfs-conflict-*/sub/implied/file")
 		mustSucceed(t, err)
 	}
 }

@@ -48,14 +48,14 @@ func TestUndoSaysWhatStaysChanged(t *testing.T) {
 	undo := func() string { return sh(t, j.dir, Build(t)+"/benchfs drain undo out 2>&1") }
 	const gap = "those changes remain"
 
-	j.runScript(0, "--drain out:/out", "cd out; mkdir dir; echo a >dir/a; ln dir/a link")
+	j.runScript(0, "--drain out:/out", "cd out; mkdir dir other; echo a >dir/a; ln dir/a link")
 	j.runScript(1, "--drain out:/out", "rm out/link; exit 1")
 	if out := undo(); strings.Contains(out, gap) {
 		t.Errorf("the undo warns although no job has followed:\n%s", out)
 	}
 	sh(t, j.dir, "[ out/dir/a -ef out/link ]")
 
-	j.runScript(1, "--drain out:/out", "chmod 711 out/dir; benchfs drain wait; exit 1")
+	j.runScript(1, "--drain out:/out", "chmod 711 out/other; benchfs drain wait; exit 1")
 	if out := undo(); !strings.Contains(out, gap) {
 		t.Errorf("the undo does not warn of the later job's change:\n%s", out)
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"path"
 	"slices"
 	"strings"
 	"time"
@@ -257,14 +258,55 @@ func (b *bucket) move(ctx context.Context, t *txn, found *entry, to string) erro
 		return err
 	}
 
-	// This is not atomic. A recovery derives the same conflict name, and moves the rest there.
-	return forEach(ctx, len(below), func(i int) error {
-		target := to + strings.TrimPrefix(below[i].Path, found.Path)
-		if b.checkName(target) != nil {
-			return nil // it stays
+	rename := func(name string) string { return to + strings.TrimPrefix(name, found.Path) }
+	var files []string
+	dirs := map[string]bool{found.Path: true}
+	for _, e := range below {
+		if b.checkName(rename(e.Path)) != nil {
+			continue // it stays
 		}
-		return b.moveObject(ctx, t, below[i].Path, target)
-	})
+		if !strings.HasSuffix(e.Path, "/") || e.Size > 0 {
+			files = append(files, e.Path)
+		}
+		for dir := path.Dir(e.Path); strings.HasPrefix(dir, found.Path+"/"); dir = path.Dir(dir) {
+			dirs[dir] = true
+		}
+	}
+
+	// This is not atomic. A recovery derives the same conflict name, and moves the rest there.
+	err = forEach(ctx, len(files), func(i int) error { return b.moveObject(ctx, t, files[i], rename(files[i])) })
+	if err != nil {
+		return err
+	}
+
+	// A server with real directories removes only an empty one, so children come before their parents.
+	for _, dir := range slices.Backward(slices.Sorted(maps.Keys(dirs))) {
+		if err := b.moveMarker(ctx, t, dir, rename(dir)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// moveMarker removes a directory whose files have been moved, and stores its marker, if it has one, under the new name.
+// Not every server can copy a marker.
+func (b *bucket) moveMarker(ctx context.Context, t *txn, from, to string) error {
+	marker, err := b.store.StatDir(ctx, from)
+	if err == nil && b.checkName(to+"/") == nil {
+		if err := t.checkHeld(ctx); err != nil {
+			return err
+		}
+		marker.Path = to
+		_, err = b.store.Put(ctx, marker, nil)
+	}
+	if ignoreMissing(err) != nil {
+		return err
+	}
+
+	if err := b.removeDir(ctx, t, from); !errors.Is(err, errNotEmpty) {
+		return err
+	}
+	return nil
 }
 
 func (b *bucket) moveObject(ctx context.Context, t *txn, from, to string) error {
