@@ -26,8 +26,11 @@ func TestQueryCannotKillCluster(t *testing.T) {
 		stores := r.Map.Stores.Members
 		return len(stores) == 2 && stores[0].Complete && stores[1].Complete
 	})
+
+	// node2's first push must not take its connection to the store that is stopped below. A query that gets no
+	// connection was never sent, and is rightly passed on to the other store.
 	for i := range c.HTTP {
-		awaitValue(t, c, i, "vector(1)", 1)
+		awaitValue(t, c, i, `count(last_over_time(benchfs_build_info{instance="node2"}[1h]))`, 1)
 	}
 	const query, want = "x[1y:1ms]", "too many subquery steps"
 	if _, stderr, code := c.Try("query", query); code == 0 || !strings.Contains(stderr, want) {
