@@ -141,6 +141,15 @@ func (h *Handle) ReleaseLocks() { h.sessions.locks.Release(h) }
 // SetLockBarrier must precede the first call of [Handle.CloseDescriptor].
 func (v *Volume) SetLockBarrier(b locks.Barrier) { v.locks.SetBarrier(b) }
 
+// SetStoreFlusher must precede the first call of [Handle.DeferStores].
+func (v *Volume) SetStoreFlusher(f locks.StoreFlusher) { v.locks.SetStoreFlusher(f) }
+
+// DeferStores calls [locks.Table.DeferStores] for the handle's file.
+func (h *Handle) DeferStores(l command.Lock) bool {
+	l.Ino = h.attr.Ino
+	return h.sessions.locks.DeferStores(l)
+}
+
 // MayHaveLostLocks reports whether this client has lost a lock, or cannot tell without the leader.
 func (ss *sessions) MayHaveLostLocks() bool {
 	return ss.locks.InUse() && ss.locks.MayHaveLost(ss.current.Load().Session)

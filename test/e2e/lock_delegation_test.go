@@ -108,6 +108,80 @@ func TestDelegatedLocksAcrossExpiry(t *testing.T) {
 	}
 }
 
+// A mappedCounter is the first byte of a file, which is changed through a mapping and under a lock.
+type mappedCounter struct {
+	lockFile
+	page []byte
+}
+
+func openCounter(t *testing.T, name string) mappedCounter {
+	f := openLockFile(t, name)
+	mustSucceed(t, f.Truncate(1))
+	page, err := unix.Mmap(int(f.Fd()), 0, 1, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	mustSucceed(t, err)
+	t.Cleanup(func() { _ = unix.Munmap(page) })
+	return mappedCounter{f, page}
+}
+
+// add returns the new value.
+func (m mappedCounter) add(t *testing.T, n byte) byte {
+	t.Helper()
+	mustSucceed(t, unix.FcntlFlock(m.Fd(), unix.F_OFD_SETLKW, &unix.Flock_t{Type: unix.F_WRLCK, Len: 1}))
+	m.page[0] += n
+	value := m.page[0]
+	mustSucceed(t, m.set(unix.F_UNLCK, 0, 1))
+	return value
+}
+
+func TestDelegationDefersMappedStores(t *testing.T) {
+	NeedMount(t)
+	if RunInOwnProcess(t) {
+		return
+	}
+	c := Up(t, 1, "BENCHFS_CLUSTER_SESSION_TIMEOUT=5s")
+	local := c.MountForeground()
+	remote := c.MountForeground()
+	mine := openCounter(t, local.Dir+"/counter")
+	theirs := openCounter(t, remote.Dir+"/counter")
+
+	const rounds = 200
+	mine.earnDelegation(t, c, unix.F_WRLCK)
+	for range rounds {
+		mine.add(t, 1)
+	}
+	if got := theirs.add(t, 1); got != rounds+1 {
+		t.Errorf("the other mount has counted to %d, want %d", got, rounds+1)
+	}
+	if n := countRPCs(c, "chunk.write")["chunk.write"]; n == 0 || n > rounds/4 {
+		t.Errorf("%d unlocks have caused %d writes, want a few", rounds, n)
+	}
+
+	// The kernel may cache the file's pages a second time under its new name.
+	mustSucceed(t, os.Rename(remote.Dir+"/counter", remote.Dir+"/moved"))
+	moved := openCounter(t, local.Dir+"/moved")
+	mine.earnDelegation(t, c, unix.F_WRLCK)
+	for range 3 {
+		want := mine.add(t, 1) + 1
+		if got := moved.add(t, 1); got != want {
+			t.Errorf("the counter is %d under its new name, want %d", got, want)
+		}
+	}
+
+	// A deferred store must not replace the value of a mount that has taken the lock during a pause.
+	mine.earnDelegation(t, c, unix.F_WRLCK)
+	before := mine.add(t, 1)
+	mustSucceed(t, local.Process.Signal(syscall.SIGSTOP))
+	want := theirs.add(t, 10)
+	mustSucceed(t, local.Process.Signal(syscall.SIGCONT))
+	err := unix.Msync(mine.page, unix.MS_SYNC)
+	if err == nil && want != before+10 {
+		t.Error("msync succeeded although a store was lost")
+	}
+	if got := mine.add(t, 0); got != want {
+		t.Errorf("the counter is %d after the pause, want the other mount's %d", got, want)
+	}
+}
+
 func TestSQLiteLocksNeedNoRequests(t *testing.T) {
 	NeedMount(t)
 	if _, err := exec.LookPath("sqlite3"); err != nil {

@@ -9,6 +9,7 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/ioprofile"
 )
 
@@ -83,7 +84,7 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) (status f
 
 	// A request for a shared lock can end an exclusive one too. After a failure, the lock stays, since its next holder
 	// would read old data.
-	if l.Type != command.WriteLock {
+	if l.Type != command.WriteLock && h.inode.MayHaveLockedStores() && !h.DeferStores(l) {
 		if err := h.inode.FlushLockedStores(ctx, f.conn.Begin(in.Pid)); err != nil {
 			return f.toStatus("setlk", in.NodeId, err)
 		}
@@ -109,6 +110,11 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) (status f
 		h.inode.RecordWriteLock()
 	}
 
+	// After another host's rename, a file can have several nodes, each with its own pages. They share the delegation.
+	if err == nil && l.Type != command.Unlock {
+		err = f.flushStores(ctx, h.Ino(), h.inode)
+	}
+
 	// The new holder of the lock expects its mapping to show what the previous holder wrote on another host.
 	// Accesses to mapped pages send no request, so the pages must be revalidated now.
 	if err == nil && l.Type != command.Unlock && h.inode.HasTwins() {
@@ -117,6 +123,19 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) (status f
 		err = h.inode.RevalidateMapping(ctx, f.conn.Begin(in.Pid), f.cfg.Volume.FindVersion(ctx, h.Ino()))
 	}
 	return f.toStatus("setlk", in.NodeId, err)
+}
+
+// flushStores writes back the stores that unlocks of a file have deferred, in all of its nodes but except.
+func (f *FS) flushStores(ctx context.Context, ino posix.Ino, except *inode) error {
+	for _, n := range f.inodes.listNodes(ino) {
+		if n == except {
+			continue
+		}
+		if err := n.FlushLockedStores(ctx, f.conn.Begin(0)); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // flushBeforeUnlock completes the writeback of all mapped pages if a lock may have been lost. Until the unlock, the

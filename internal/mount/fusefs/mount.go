@@ -187,6 +187,7 @@ func (f *FS) newServer(file *os.File, o Options) (*fusedev.Server, error) {
 		return nil, err
 	}
 	s.FindSize = func(node uint64) int64 { return f.inodes.find(node).Size() }
+	f.cfg.Volume.SetStoreFlusher(func(ctx context.Context, ino posix.Ino) error { return f.flushStores(ctx, ino, nil) })
 	f.cfg.Volume.SetLockBarrier(func(ctx context.Context, ino posix.Ino, mayAwaitIO bool) error {
 		await := s.AwaitQueuedReleases
 		if mayAwaitIO {

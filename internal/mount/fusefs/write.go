@@ -13,6 +13,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/locks"
 )
 
 // errAppendInterrupted wraps EIO rather than EINTR, which applications would silently retry.
@@ -78,6 +79,7 @@ func (f *FS) writeBack(cancel <-chan struct{}, h *openFile, in *fuse.WriteIn, da
 	in.Uid = h.Cred().UID
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
+	ctx = locks.WithWriteback(ctx, h.Ino())
 	off := int64(in.Offset)
 	err := h.prepareWrite(ctx)
 	if err == nil {

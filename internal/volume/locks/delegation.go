@@ -53,9 +53,11 @@ type delegation struct {
 
 	kind     uint8            // the strongest lock that it covers, or Unlock; changes only under the whole gate
 	sessions []uint64         // those in which the leader may have recorded it
-	usableIn *session.Session // nil unless it is known to be held
+	usableIn *session.Session // nil unless it is known to be held, and is not being returned
 	aborts   int64            // the session's count of failed writes when it was granted; see tryGrant
 	since    uint64           // metadata version at which it was granted
+
+	hasStores bool // mapped pages may hold changes that were made under locks which have ended; see DeferStores
 
 	demand    demand.Tracker // each successful request is a use
 	strongest uint8          // the strongest lock type requested since the last reset
@@ -370,12 +372,12 @@ func (t *Table) giveBack(d *delegation) {
 		return
 	}
 	defer d.gate.Release(wholeGate)
-	for d.kind != command.Unlock {
+	for d.kind != command.Unlock && t.env.Tasks.Ctx.Err() == nil {
 		s, err := t.awaitSession()
 		if err != nil {
 			return
 		}
-		if !t.tryGiveBack(d, s) {
+		if !t.tryFlushStores(d) || !t.tryGiveBack(d, s) {
 			backoff.Sleep(s.Ctx, timing.SessionTick) // a new session tries at once
 		}
 	}

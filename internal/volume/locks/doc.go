@@ -23,6 +23,7 @@
 // locks to the leader and returns the delegation (delegation.go). After an expiry, [Table.StartReclaim] moves locks and
 // delegations to the new session, and marks as lost those that another client has taken meanwhile (lost.go).
 // Before the leader reports a lock to another program, [Table.Recall] finds out whether its file is closed (closed.go).
+// Under a delegation, mapped pages are written back before its return instead of before each unlock (stores.go).
 //
 // Table.mu guards all owners, requests and delegations, and is released for RPCs. A delegation's gate is taken before
 // it and held across them.

@@ -132,6 +132,11 @@ func (t *Table) reclaimDelegation(s *session.Session, d *delegation, claim *comm
 		d.sessions = []uint64{s.ID}
 	}
 
+	// Check refuses the file's writeback from now on. The return evicts the pages, and so ends that state.
+	if err != nil && d.hasStores {
+		t.env.Tasks.Go(func() { t.giveBack(d) })
+	}
+
 	// A reclaimed delegation covers all locks that are held under it. Without it, an owner's locks are lost, unless
 	// the leader may have them under the owner's own sessions, which reclaim finds out next.
 	for _, o := range t.holders(d) {
@@ -172,6 +177,12 @@ func (t *Table) AwaitReclaim(ctx context.Context, s *session.Session) error {
 // uses, or nil. After a nil error the caller may mutate in s only: if it loses a lock later, s has
 // expired and is fenced.
 func (t *Table) Check(ctx context.Context, s *session.Session, h File) error {
+	if err := t.AwaitReclaim(ctx, s); err != nil {
+		return err
+	}
+	if t.writesLostStores(ctx) {
+		return ErrLost
+	}
 	since, err := t.FindLost(ctx, s, h)
 	if err == nil && since != NoLock {
 		return ErrLost
@@ -191,6 +202,10 @@ func (t *Table) FindLost(ctx context.Context, s *session.Session, h File) (since
 	// The caller may itself be a read or write of that file, so it cannot wait for those.
 	_, closing := t.findOldest(ctx, h, true)
 	for _, ino := range closing {
+		// This file's releases wait for an eviction, which may need the page or inode that our caller has locked.
+		if t.hasLostStores(ino) {
+			continue
+		}
 		if err := t.awaitReleases(ctx, ino, false); err != nil {
 			return NoLock, err
 		}

@@ -24,9 +24,11 @@ type Table struct {
 	env          *session.Env
 	awaitSession func() (*session.Session, error)
 	flush        func(context.Context) error
+	flushStores  StoreFlusher
 	barrier      Barrier
 
 	owners, lost atomic.Int64  // number of owners, and of those with lost set; written under mu
+	deferred     atomic.Int64  // number of delegations with hasStores set; written under mu
 	lostIn       atomic.Uint64 // latest session that could not reclaim a lock; written under mu
 
 	mu          sync.Mutex
@@ -52,8 +54,8 @@ type File interface {
 	Check(context.Context) error // fails if the file can no longer be used
 }
 
-// InUse reports whether any owner may hold a lock.
-func (t *Table) InUse() bool { return t.owners.Load() > 0 }
+// InUse reports whether any owner may hold a lock, or stores that were made under one are not yet written back.
+func (t *Table) InUse() bool { return t.owners.Load() > 0 || t.deferred.Load() > 0 }
 
 type ownerID struct {
 	id    uint64

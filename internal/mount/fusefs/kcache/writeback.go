@@ -41,11 +41,14 @@ func (n *Inode) RecordWriteLock() {
 	n.editPages(func(p *pageState, _ instant) { p.wasWriteLocked = true })
 }
 
+// MayHaveLockedStores reports whether mapped pages may have been modified under an exclusive lock.
+func (n *Inode) MayHaveLockedStores() bool { return n.copyPages().wasWriteLocked && n.HasTwins() }
+
 // FlushLockedStores writes back the mapped pages that may have been modified under an exclusive lock. The kernel does
 // that before a close, but not before an unlock.
 func (n *Inode) FlushLockedStores(ctx context.Context, r Request) error {
 	// FUSE can start writeback only by an eviction. Programs that take only shared locks keep their cached pages.
-	if !n.copyPages().wasWriteLocked || !n.HasTwins() {
+	if !n.MayHaveLockedStores() {
 		return nil
 	}
 	if err := n.evict(ctx, r, 0, 0); err != nil {
