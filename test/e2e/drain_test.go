@@ -60,7 +60,7 @@ func TestDrainFollowsTheJob(t *testing.T) {
 		mv a b; mv c a; rmdir type; echo 2 >type; same
 		echo theirs | tee $H/out/edited $H/out/both $H/out/kept/new; rm -r edited kept b; echo ours >both`)
 	j.expect("log", "conflict: ")
-	j.expect("job.html", "Drained state")
+	j.expect("job.html", "Published snapshot")
 	j.runScript(0, "--drain out:/out", `cd out
 		[ "$(cat both)" = ours ]; [ -L outside ]; [ ! -e b ]; [ "$(grep -rlx theirs . | wc -l)" = 3 ]
 		cmp a/large $H/out/a/large; rm -r a`)

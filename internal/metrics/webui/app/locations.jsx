@@ -54,7 +54,7 @@ export function Sources() {
 export function Destinations() {
   const table = useLocations('destination', ['released_bytes'], ['backlog_bytes', 'safe_age_seconds']);
   const columns = [
-    ...nameColumns('Destination'), size('size', 'Size', 'Of the drained state'), size('released', 'Released', 'Data that the nodes only cache, or do not have'),
+    ...nameColumns('Destination'), size('size', 'Size', 'Of the published snapshot'), size('released', 'Released', 'Data that the nodes only cache, or do not have'),
     size('fetched', 'Fetched', 'Back from the destination'), size('backlog', 'Left in round', 'Still to copy in this round, without what was written since it began'),
     { key: 'safe_age_seconds', title: 'Age', format: seconds, hint: 'The work that a kill would cost' }, ...errorColumns('Failed rounds and reads'),
   ];

@@ -194,7 +194,7 @@ const StagingPlots = () => (
     <History title="Attached data" format={bytes} lines={() => ({ fetched: 'sum(benchfs_attach_fetched_bytes_total)', cached: 'sum(benchfs_attach_cached_bytes)' })} />
     <History title="Transfers" format={byteRate} lines={(w) => ({ fetch: attached('fetched', w), drain: rate('job_drain_copied_bytes_total', '', w) })} />
     <History title="Drain round and released data" format={bytes} lines={() => ({ 'left in round': 'sum(benchfs_job_drain_backlog_bytes)', released: 'sum(benchfs_job_drain_released_bytes)' })} />
-    <History title="Age of the drained state" format={seconds} lines={() => ({ age: 'max(benchfs_job_drain_safe_age_seconds)' })} />
+    <History title="Age of the published snapshot" format={seconds} lines={() => ({ age: 'max(benchfs_job_drain_safe_age_seconds)' })} />
   </Plots>
 );
 
