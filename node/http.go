@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/keylimit"
 	"github.com/benchfs/benchfs/internal/base/preauth"
 	"github.com/benchfs/benchfs/internal/base/profiling"
+	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/metrics/access"
 	"github.com/benchfs/benchfs/internal/metrics/zoneshttp"
 	"github.com/benchfs/benchfs/internal/stats/push"
@@ -115,8 +116,10 @@ func (e *httpEndpoints) serveInternal(ctx context.Context, h http.Handler) error
 
 // serve runs s until ctx is canceled, then shuts it down gracefully.
 func (e *httpEndpoints) serve(ctx context.Context, s *http.Server, run func() error) error {
-	// These timeouts free the connections of clients that have stalled or vanished.
-	s.ReadHeaderTimeout = 5 * time.Second
+	// These timeouts free the connections of clients that have stalled or vanished. The first includes the TLS
+	// handshake. If it were short, an overloaded node would spend its CPU time on handshakes that it then abandons, and
+	// that all nodes repeat. Package preauth bounds the number of such connections.
+	s.ReadHeaderTimeout = timing.RemoteWriteTimeout
 	s.IdleTimeout = 2 * time.Minute
 	s.ReadTimeout = time.Duration(e.env.config().Network.TimeoutSecs) * time.Second
 	closeByDefault(s)

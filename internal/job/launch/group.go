@@ -7,7 +7,6 @@ import (
 	"log"
 	"net"
 	"net/http"
-	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -16,6 +15,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/version"
@@ -192,7 +192,7 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 		return nil
 	}
 	var err error
-	for _, batch := range splitStart(g.nodes, a.isLocal(), runtime.GOMAXPROCS(0)) {
+	for _, batch := range splitStart(g.nodes, a.isLocal()) {
 		err = startAll(starting, batch, startDaemon)
 		if err != nil {
 			break
@@ -211,34 +211,25 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 	return err
 }
 
-// newNodesPerCPU is how many new nodes of one host join at a time. It exceeds config.MaxSeeds, since a new cluster is
-// created only once all its seeds respond.
-const newNodesPerCPU = 8
-
 // splitStart returns the batches in which the daemons start, each when the previous batch has joined.
 //
-// A join costs the leader several TLS handshakes. If all nodes share one host, they also take the leader's CPU time
-// while they wait, and with too many of them the leader misses Raft's heartbeats and has to step down.
-func splitStart(nodes []*node, isLocal bool, cpus int) [][]*node {
+// If all nodes share one host, those that wait for the cluster take CPU time from the seeds that are creating it, so
+// the seeds go first. Further batches would be slower, since the later ones compete with the metrics of the earlier.
+func splitStart(nodes []*node, isLocal bool) [][]*node {
 	if !isLocal {
 		return [][]*node{nodes}
 	}
 
-	batches := [][]*node{nil}
-	count := 0 // of the new nodes so far
-	for _, n := range nodes {
+	var first, rest []*node
+	for i, n := range nodes {
 		// Any former member may be needed for a quorum, and one that returned late would be marked as down.
-		i := 0
-		if n.IsNew {
-			i = count / (newNodesPerCPU * cpus)
-			count++
+		if i < config.MaxSeeds || !n.IsNew {
+			first = append(first, n)
+		} else {
+			rest = append(rest, n)
 		}
-		if i == len(batches) {
-			batches = append(batches, nil)
-		}
-		batches[i] = append(batches[i], n)
 	}
-	return batches
+	return [][]*node{first, rest}
 }
 
 // awaitCluster connects to the cluster, and calls [localcluster.WaitUp].
