@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"syscall"
 	"testing"
+
+	"github.com/benchfs/benchfs/test/support/tier"
 )
 
 // sumCounter adds up a counter over all nodes and targets.
@@ -18,6 +20,7 @@ func (c *Cluster) sumCounter(name string) (sum float64) {
 
 // A node that was away briefly is resynced at a cost that does not depend on what it stores.
 func TestCatchUpIsProportional(t *testing.T) {
+	tier.Require(t, tier.Long)
 	t.Parallel()
 	const files, missed = 2000, 5
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=3")

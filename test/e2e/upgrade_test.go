@@ -9,6 +9,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/benchfs/benchfs/test/support/tier"
 )
 
 // verifyingLoad is a run of fio that reads back and verifies what it writes.
@@ -104,6 +106,7 @@ func stopNode(t *testing.T, c *Cluster, i int) {
 
 // TestRollingUpgrade follows docs/operations.md while fio runs. One of the nodes is storage-only.
 func TestRollingUpgrade(t *testing.T) {
+	tier.Require(t, tier.Long)
 	t.Parallel()
 	NeedMount(t)
 	if _, err := exec.LookPath("fio"); err != nil {
