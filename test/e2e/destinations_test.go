@@ -83,6 +83,18 @@ func testDestination(t *testing.T, server *storage.Server) {
 		}
 	}
 
+	// The data of these files is only at the destination when the second job changes them.
+	const largeDrain = "--drain $DST/large:/out"
+	for _, script := range []string{
+		"seq 3000000 >~/large; for f in a b c; do cp ~/large out/$f; done",
+		"mv out/a out/moved; chmod 600 out/b; echo 1 >>out/c; benchfs drain wait; mv out/moved out/again",
+		`cmp ~/large out/again; cmp ~/large out/b; echo 1 | cat ~/large - | cmp - out/c
+			test $(stat -c %a out/b) = 600; test $(ls -A out | wc -l) = 3`,
+	} {
+		_, err := run(0, largeDrain, script)
+		mustSucceed(t, err)
+	}
+
 	// The job removes an empty directory, which another program has replaced by a file. Then the job replaces a
 	// directory into which that program has put a file.
 	if server.IsS3 {

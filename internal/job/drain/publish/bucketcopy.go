@@ -91,11 +91,46 @@ func (b *bucket) planObject(base *entry, patches []extent, size int64) *object {
 	return o
 }
 
-func (o *object) makeSourceHeader(part extent) map[string]string {
-	if isInArea(part.Source) {
-		return map[string]string{}
+// copyFromBase sends a request that copies from source, with the headers that make it fail unless the source is still
+// the base of o. replacesSource says that the request itself changes the source.
+func (b *bucket) copyFromBase(
+	ctx context.Context, o *object, source string, replacesSource bool,
+	request func(header map[string]string) (etag string, _ error),
+) (string, error) {
+	header := map[string]string{}
+	send := func() (string, error) { return request(header) }
+	if isInArea(source) {
+		return retryCopy(ctx, send)
 	}
-	return map[string]string{"X-Amz-Copy-Source-If-Match": `"` + o.Base + `"`}
+
+	const condition = "X-Amz-Copy-Source-If-Match"
+	header[condition] = `"` + o.Base + `"`
+	etag, refusal := retryCopy(ctx, send)
+	if findStatus(refusal) != http.StatusPreconditionFailed {
+		return etag, refusal
+	}
+
+	// SeaweedFS refuses the ETag that it reports itself for an object that was uploaded in large parts. So a refusal
+	// counts only if the source has really changed, and otherwise we check the source before and after the copy.
+	checkSource := func() error {
+		found, err := b.stat(ctx, source)
+		if err == nil && (found == nil || found.version != o.Base) {
+			return refusal
+		}
+		return err
+	}
+	if err := checkSource(); err != nil {
+		return "", err
+	}
+	delete(header, condition)
+	etag, err := retryCopy(ctx, send)
+	if err == nil && !replacesSource {
+		err = checkSource()
+	}
+	if err != nil {
+		return "", err
+	}
+	return etag, nil
 }
 
 // errNoETag arises because S3 sends the status of a copy at its start, and a later error in the body.
@@ -119,13 +154,12 @@ func retryCopy(ctx context.Context, request func() (etag string, _ error)) (stri
 }
 
 func (b *bucket) copyWhole(ctx context.Context, o *object, to string) (etag string, _ error) {
-	header := o.makeSourceHeader(o.Parts[0])
-	header["X-Amz-Metadata-Directive"] = "REPLACE"
-	maps.Copy(header, o.Header)
-
 	s := b.store
-	return retryCopy(ctx, func() (string, error) {
-		info, err := s.Client().CopyObject(ctx, s.Name(), s.Key(o.Parts[0].Source), s.Name(), s.Key(to), header,
+	source := o.Parts[0].Source
+	return b.copyFromBase(ctx, o, source, source == to, func(header map[string]string) (string, error) {
+		header["X-Amz-Metadata-Directive"] = "REPLACE"
+		maps.Copy(header, o.Header)
+		info, err := s.Client().CopyObject(ctx, s.Name(), s.Key(source), s.Name(), s.Key(to), header,
 			minio.CopySrcOptions{}, minio.PutObjectOptions{})
 		return info.ETag, err
 	})
@@ -161,9 +195,9 @@ func (b *bucket) startUpload(ctx context.Context, t *txn, o *object, to string) 
 		defer func() { <-b.copies }()
 
 		x := o.Parts[i]
-		etag, err := retryCopy(ctx, func() (string, error) {
+		etag, err := b.copyFromBase(ctx, o, x.Source, false, func(header map[string]string) (string, error) {
 			part, err := s.Client().CopyObjectPart(ctx, s.Name(), s.Key(x.Source), s.Name(), s.Key(to), id, i+1,
-				x.SourceOff, chooseRange(x), o.makeSourceHeader(x))
+				x.SourceOff, chooseRange(x), header)
 			return part.ETag, err
 		})
 		etags[i] = etag
