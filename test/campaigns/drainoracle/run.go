@@ -13,6 +13,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/test/support/hosts"
 	"github.com/benchfs/benchfs/test/support/s3server"
 	"github.com/benchfs/benchfs/test/support/sandbox"
@@ -285,6 +286,11 @@ func (r *runner) editDestination(mayReplace func(name string) bool) error {
 			name = path.Join(name, data)
 		}
 		data += old.Data[min(len(data), len(old.Data)):]
+
+		// The contract excludes an edit that keeps both the size and the mtime, which can have whole seconds only.
+		if r.storage.Limits.Has(store.NoExactMtimes) && time.Duration(now()-old.Mtime).Abs() < 2*time.Second {
+			data += "+"
+		}
 		inPlace := isRegular(old.Mode) && r.rand.IntN(2) == 0
 		r.note("the owner writes %q, in place: %t", name, inPlace)
 		if err := r.destination.write(name, data, inPlace); err != nil {
