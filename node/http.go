@@ -119,7 +119,7 @@ func (e *httpEndpoints) serve(ctx context.Context, s *http.Server, run func() er
 	// These timeouts free the connections of clients that have stalled or vanished. The first includes the TLS
 	// handshake. If it were short, an overloaded node would spend its CPU time on handshakes that it then abandons, and
 	// that all nodes repeat. Package preauth bounds the number of such connections.
-	s.ReadHeaderTimeout = timing.RemoteWriteTimeout
+	s.ReadHeaderTimeout = timing.OperationTimeout
 	s.IdleTimeout = 2 * time.Minute
 	s.ReadTimeout = time.Duration(e.env.config().Network.TimeoutSecs) * time.Second
 	closeByDefault(s)

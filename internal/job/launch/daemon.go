@@ -200,7 +200,7 @@ func (d *daemon) isAlive() bool {
 // watch returns an error when a daemon that start has found ready is gone, or nil when ctx ends.
 func (d *daemon) watch(ctx context.Context) error {
 	// Only a daemon that was running already is polled. The polls of 64 agents take a seventh of a CPU.
-	if child := d.node.Child; child != nil {
+	if child := d.getChild(); child != nil {
 		select {
 		case <-child.Exited():
 		case <-ctx.Done():

@@ -92,10 +92,9 @@ func (b *bucket) planObject(base *entry, patches []extent, size int64) *object {
 }
 
 // copyFromBase sends a request that copies from source, with the headers that make it fail unless the source is still
-// the base of o. replacesSource says that the request itself changes the source.
+// the base of o. After an error, the request may still have written its target.
 func (b *bucket) copyFromBase(
-	ctx context.Context, o *object, source string, replacesSource bool,
-	request func(header map[string]string) (etag string, _ error),
+	ctx context.Context, o *object, source string, request func(header map[string]string) (etag string, _ error),
 ) (string, error) {
 	header := map[string]string{}
 	send := func() (string, error) { return request(header) }
@@ -124,7 +123,7 @@ func (b *bucket) copyFromBase(
 	}
 	delete(header, condition)
 	etag, err := retryCopy(ctx, send)
-	if err == nil && !replacesSource {
+	if err == nil {
 		err = checkSource()
 	}
 	if err != nil {
@@ -156,7 +155,7 @@ func retryCopy(ctx context.Context, request func() (etag string, _ error)) (stri
 func (b *bucket) copyWhole(ctx context.Context, o *object, to string) (etag string, _ error) {
 	s := b.store
 	source := o.Parts[0].Source
-	return b.copyFromBase(ctx, o, source, source == to, func(header map[string]string) (string, error) {
+	return b.copyFromBase(ctx, o, source, func(header map[string]string) (string, error) {
 		header["X-Amz-Metadata-Directive"] = "REPLACE"
 		maps.Copy(header, o.Header)
 		info, err := s.Client().CopyObject(ctx, s.Name(), s.Key(source), s.Name(), s.Key(to), header,
@@ -195,7 +194,7 @@ func (b *bucket) startUpload(ctx context.Context, t *txn, o *object, to string) 
 		defer func() { <-b.copies }()
 
 		x := o.Parts[i]
-		etag, err := b.copyFromBase(ctx, o, x.Source, false, func(header map[string]string) (string, error) {
+		etag, err := b.copyFromBase(ctx, o, x.Source, func(header map[string]string) (string, error) {
 			part, err := s.Client().CopyObjectPart(ctx, s.Name(), s.Key(x.Source), s.Name(), s.Key(to), id, i+1,
 				x.SourceOff, chooseRange(x), header)
 			return part.ETag, err
