@@ -43,6 +43,7 @@ type Handle struct {
 	lacksSize  atomic.Bool // attr may lack other clients' writes, and no fsync has made up for that
 
 	written atomic.Int64 // bytes; see prefixTable
+	updates updateQueue
 
 	lastStat atomic.Pointer[time.Time] // when readahead last asked the leader about the file
 }

@@ -2,13 +2,11 @@ package volume
 
 import (
 	"context"
-	"math"
 	"os"
 	"syscall"
 
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
@@ -127,7 +125,8 @@ func (h *Handle) fillHoles(ctx context.Context, off, end, size int64, keepSize b
 		// Writing zeros could destroy what another client has just written into the hole. An update that changes
 		// nothing cannot.
 		n := min(fillBytes-off%fillBytes, end-off)
-		if err := h.update(ctx, off, int(n), keepSize, func([]byte) {}); err != nil {
+		rewrite := &rangeEdit{Range: command.Range{Off: off, End: off + n}, edit: func([]byte) {}}
+		if err := h.update(ctx, []*rangeEdit{rewrite}, keepSize); err != nil {
 			return err
 		}
 		off += n
@@ -227,58 +226,6 @@ func (h *Handle) Seek(ctx context.Context, off int64, whence int) (int64, error)
 			return found, seekErr
 		}
 	}
-}
-
-// Update reads n bytes at byte offset off, lets edit modify them, and writes them back, atomically
-// with respect to all other writes. edit may be called repeatedly and must not retain its argument.
-func (h *Handle) Update(ctx context.Context, off int64, n int, edit func([]byte)) error {
-	return h.update(ctx, off, n, false, edit)
-}
-
-// update implements Update. If keepSize is set, it writes nothing past the end of the file.
-func (h *Handle) update(ctx context.Context, off int64, n int, keepSize bool, edit func([]byte)) (err error) {
-	if err := h.checkIO(ctx, h.writable()); err != nil {
-		return err
-	}
-	b, err := h.beginWrite(ctx, off, n)
-	if err != nil {
-		return err
-	}
-	written := 0
-	defer func() {
-		h.written.Add(int64(written))
-		b.End(0, written, err)
-	}()
-	buf := bufpool.Get(n)
-	defer buf.Release()
-
-	// No write may come between our read and our write. Exclusive keeps out both other clients and this client's
-	// other calls. After a revocation, all is repeated, including the read.
-	need := command.AcquireWrite{End: off + int64(n), Exclusive: true}
-	attempt := func(m *mutation) error {
-		// Past the end of the file, targets may hold remains of unfinished writes, which must read as zeros.
-		stored := min(max(m.start.EOF-off, 0), int64(n))
-		clear(buf.B[stored:])
-
-		// The read need not check the generation. If that has changed, the write below is fenced.
-		source := chunkio.Source{File: h.f.File, Generation: math.MaxUint64, User: h.account.ID}
-		if err := source.ReadStored(ctx, buf.B[:stored], off); err != nil {
-			return err
-		}
-
-		edit(buf.B)
-		data := buf.B
-		if keepSize {
-			data = data[:stored]
-		}
-		if len(data) == 0 {
-			return nil
-		}
-		written, err = m.store(ctx, h.f, data, off)
-		return err
-	}
-	locate := func() (int64, int64) { return off, int64(n) }
-	return h.withSpace(ctx, locate, func(bool) error { return h.modify(ctx, need, nil, attempt) })
 }
 
 // maxCopyBytes limits one CopyTo call, so that a signal can interrupt a long copy. The value is large enough for the

@@ -1,0 +1,64 @@
+package e2e
+
+import (
+	"bytes"
+	"math/rand/v2"
+	"os"
+	"sync"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/test/support/tier"
+)
+
+// Two mounts store to random rows of one array. The rows share pages, and some stay holes.
+func TestScatteredPagesAreWrittenInBatches(t *testing.T) {
+	NeedMount(t)
+	if RunInOwnProcess(t) {
+		return
+	}
+	const rows, rowBytes = 4000, 3000
+	c := Up(t, 1)
+	want := make([]byte, rows*rowBytes)
+	var files [2]lockFile
+	var arrays [2][]byte
+	for i := range files {
+		files[i] = openLockFile(t, c.Mount()+"/array")
+		mustSucceed(t, files[i].Truncate(int64(len(want))))
+		array, err := unix.Mmap(int(files[i].Fd()), 0, len(want), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+		mustSucceed(t, err)
+		defer unix.Munmap(array)
+		arrays[i] = array
+	}
+
+	random := rand.New(rand.NewPCG(tier.Seed(t), 0))
+	stored := 0
+	for row := range rows {
+		if owner := random.IntN(5); owner < len(arrays) {
+			data := bytes.Repeat([]byte{byte(1 + row%255)}, rowBytes)
+			copy(arrays[owner][row*rowBytes:], data)
+			copy(want[row*rowBytes:], data)
+			stored++
+		}
+	}
+	var flushes sync.WaitGroup
+	for _, array := range arrays {
+		flushes.Go(func() {
+			if err := unix.Msync(array, unix.MS_SYNC); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+	flushes.Wait()
+
+	writes := countRPCs(c, "chunk.write")["chunk.write"]
+	t.Logf("%d rows have taken %d writes", stored, writes)
+	if writes > stored/4 {
+		t.Errorf("want at most %d", stored/4)
+	}
+	got, err := os.ReadFile(c.Mount() + "/array")
+	if err != nil || !bytes.Equal(got, want) {
+		t.Errorf("the array differs from what was stored; error %v", err)
+	}
+}
