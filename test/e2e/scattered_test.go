@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"math/rand/v2"
 	"os"
+	"strings"
 	"sync"
 	"testing"
 
@@ -60,5 +61,15 @@ func TestScatteredPagesAreWrittenInBatches(t *testing.T) {
 	got, err := os.ReadFile(c.Mount() + "/array")
 	if err != nil || !bytes.Equal(got, want) {
 		t.Errorf("the array differs from what was stored; error %v", err)
+	}
+}
+
+// Python fills a buffer of st_blksize after each seek, and empties one of that size with each write.
+func TestBlockSizeSuitsReadersAndWriters(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	got := sh(t, Up(t, 1).Mount(), ": >f; stat -c %o f; echo data >>f; stat -c '%o %s' f")
+	if want := "1048576\n65536 5"; strings.TrimSpace(got) != want {
+		t.Errorf("stat prints %q, want %q", got, want)
 	}
 }

@@ -221,7 +221,7 @@ func fillAttr(out *fuse.Attr, a *posix.Attr) {
 	out.Rdev = a.Rdev
 	out.Uid = a.UID
 	out.Gid = a.GID
-	out.Blksize = blockSize
+	out.Blksize = chooseBlockSize(a)
 
 	// The number of subdirectories in an attached tree is not known, which a link count of 1 tells find(1). Rdev
 	// only holds our mark of the attachment.
@@ -233,8 +233,19 @@ func fillAttr(out *fuse.Attr, a *posix.Attr) {
 	}
 }
 
-// blockSize is the preferred I/O size reported in st_blksize: the most that one request can carry.
-const blockSize = maxRequestBytes
+// readBlockBytes is a compromise. A program that seeks reads this much for each record, and one that scans an uncached
+// file sends a request for each block.
+const readBlockBytes = 64 << 10
+
+// chooseBlockSize returns st_blksize, from which Python and other runtimes derive the size of a file's buffer.
+func chooseBlockSize(a *posix.Attr) uint32 {
+	if a.Mode.IsRegular() && a.Size > 0 {
+		return readBlockBytes
+	}
+
+	// A program that opens an empty file is about to write it, and each of its writes is a request.
+	return maxRequestBytes
+}
 
 func splitTime(t posix.Time) (sec uint64, nsec uint32) {
 	at := time.Unix(0, int64(t))
