@@ -30,10 +30,17 @@ func TestDestinations(t *testing.T) {
 func testDestination(t *testing.T, server *storage.Server) {
 	site := hosts.New(t, Build(t))
 	env := connectStorage(t, site, server)
+
+	// NFS runs on an emulated CPU, which can be too slow for three nodes to keep a leader. The jobs still alternate
+	// between two clients.
+	nodes := "--hosts h1,h2,h3"
+	if server.Name == "nfs" {
+		nodes = "--nodes 1"
+	}
 	run := func(host int, flags, script string) (string, error) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 		defer cancel()
-		return site.Hosts[host].Run(ctx, env+"\nbenchfs run --hosts h1,h2,h3 --scratch $SCRATCH --mount $TMPDIR/fs "+
+		return site.Hosts[host].Run(ctx, env+"\nbenchfs run "+nodes+" --scratch $SCRATCH --mount $TMPDIR/fs "+
 			flags+" -- sh -ec 'echo command started; cd $BENCHFS_MOUNT; "+script+"'")
 	}
 
