@@ -110,7 +110,8 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) (status f
 		h.inode.RecordWriteLock()
 	}
 
-	// After another host's rename, a file can have several nodes, each with its own pages. They share the delegation.
+	// After another host's rename, a file can have several nodes, each with its own pages. They share the delegation,
+	// so the previous holder may have left its stores in another node, where the new holder would not see them.
 	if err == nil && l.Type != command.Unlock {
 		err = f.flushStores(ctx, h.Ino(), h.inode)
 	}

@@ -180,6 +180,9 @@ func (t *Table) Check(ctx context.Context, s *session.Session, h File) error {
 	if err := t.AwaitReclaim(ctx, s); err != nil {
 		return err
 	}
+
+	// A program has stored to a page and unlocked, our session has expired, and another host has changed those bytes
+	// under the lock. No owner here holds a lost lock, so FindLost would let our older page overwrite that change.
 	if t.writesLostStores(ctx) {
 		return ErrLost
 	}
