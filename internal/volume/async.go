@@ -2,8 +2,8 @@ package volume
 
 import (
 	"context"
+	"errors"
 	"math"
-	"os"
 	"slices"
 	"syscall"
 	"time"
@@ -17,47 +17,54 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// MutateAsync acknowledges a Mkdir, Symlink, Unlink, Rename or SetAttr without waiting for its commit,
-// and returns the inode that it has created or modified. It may acquire directory delegations. If it
-// returns false, nothing has changed and the caller must use [Volume.Mutate]. cred need not have the
-// supplementary groups. cmd and its strings are retained.
-func (v *Volume) MutateAsync(ctx context.Context, cred *posix.Cred, cmd command.Command) (Entry, bool) {
+// Caller is the user of a system call that may be queued.
+type Caller struct {
+	Cred *posix.Cred // need not have the supplementary groups
+
+	// ReadGroups returns the supplementary groups, and is called only if they may matter. If it is nil, Cred has them.
+	ReadGroups func() []uint32
+}
+
+// ErrMustCommit says that a call cannot be queued. Nothing has changed, and the caller must use [Volume.Mutate].
+var ErrMustCommit = errors.New("the operation must be committed synchronously")
+
+// MutateAsync executes a command on names or attributes without waiting for its commit, and returns the inode that it
+// has created, linked or modified. It may acquire directory delegations. Its error is [ErrMustCommit] or the
+// syscall.Errno of the call. cmd must neither open a file nor set a size, and is retained with its strings and slices.
+func (v *Volume) MutateAsync(ctx context.Context, by Caller, cmd command.Command) (Entry, error) {
 	// The error is dropped because the caller falls back to Mutate, which repeats the flush and reports it.
 	if flushForSetMtime(ctx, v.buffers, cmd) != nil {
-		return Entry{}, false
+		return Entry{}, ErrMustCommit
 	}
 	lease := v.beginLease()
-	r, ok := v.applyAsync(ctx, cred, cmd)
-	if !ok {
-		return Entry{}, false
+	r, err := v.applyAsync(ctx, by, cmd)
+	if err != nil {
+		return Entry{}, err
 	}
 	r.s.completeAttr(ctx, &r.Attr, r.writerClock)
-	return r.s.newEntry(lease, r.Inode, r.TTL, r.writerClock), true
+	return r.s.newEntry(lease, r.Inode, r.TTL, r.writerClock), nil
 }
 
 // CreateAsync is like [Volume.MutateAsync] for a [Volume.Open] that creates a regular file. It returns
 // nil if the caller must use Open.
 func (v *Volume) CreateAsync(
-	ctx context.Context, cred *posix.Cred, at command.At, flag int, mode, umask posix.Mode,
+	ctx context.Context, by Caller, at command.At, flag int, mode, umask posix.Mode,
 ) (*Handle, Lease) {
-	// A read-only handle needs the leader to pin the file. With O_DSYNC, the first write would wait for the commit
-	// anyway.
-	if flag&syscall.O_ACCMODE == os.O_RDONLY || flag&syscall.O_DSYNC != 0 {
-		return nil, Lease{}
-	}
-
+	h := &Handle{sessions: v.sessions, opener: opener{cred: by.Cred}, flag: flag}
 	lease := v.beginLease()
-	create := &command.Create{At: at, Mode: syscall.S_IFREG | mode.Perm(), Umask: umask, Exclusive: true, Write: true}
-	r, ok := v.applyAsync(ctx, cred, create)
-	if !ok {
+	r, err := v.applyAsync(ctx, by, &command.Create{
+		At: at, Mode: syscall.S_IFREG | mode.Perm(), Umask: umask, Exclusive: true,
+		Read: h.readable(), Write: h.writable(),
+	})
+	if err != nil {
 		return nil, Lease{}
 	}
 
-	h := &Handle{sessions: v.sessions, opener: opener{cred: cred}, flag: flag, account: r.account}
+	h.account = r.account
 	h.attr = r.Attr
 	h.created = true
 	h.pending = r.pending
-	h.attach(r.writer.layout, &r.Attr)
+	h.attach(r.Layout, &r.Attr)
 	h.binding.Store(&binding{s: r.s, w: r.writer})
 	return h, r.s.newEntry(lease, r.Inode, r.TTL, r.writerClock).Lease
 }
@@ -72,16 +79,16 @@ type asyncResult struct {
 	writerClock uint64  // writerTable.clock before the attributes were read
 }
 
-// applyAsync predicts the result of cmd from the cache and queues it. It returns false, having changed nothing,
-// unless the leader is certain to reach the same result.
-func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.Command) (r asyncResult, ok bool) {
+// applyAsync executes cmd on the cache and queues it. Its errors are those of [Volume.MutateAsync].
+func (v *Volume) applyAsync(ctx context.Context, by Caller, cmd command.Command) (r asyncResult, _ error) {
+	op := command.Op{Cmd: cmd, Cred: *by.Cred}
 	s := v.findCachingSession()
-	acct := v.Usage.Find(ctx, cred, command.Paths(cmd)[0])
+	acct := v.Usage.Find(ctx, by.Cred, command.Paths(cmd)[0])
 
 	// A call that has been acknowledged can no longer be delayed by a rate limit, or refused because of a quota or
 	// a lost lock. Where any of these may apply, the synchronous path decides.
-	if s == nil || acct.IsLimited() || acct.UserOverQuota.Load() || v.MayHaveLostLocks() {
-		return r, false
+	if s == nil || !op.MayBeQueued() || acct.IsLimited() || acct.UserOverQuota.Load() || v.MayHaveLostLocks() {
+		return r, ErrMustCommit
 	}
 
 	// The operation is counted only if it is queued. Otherwise accounted is dropped, which needs no cleanup, and
@@ -91,11 +98,11 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 	// Admit refuses only the occasional mkdir in a cluster of several hosts. Their ranks create the same
 	// directories, and a host that is cut off with such a mkdir queued would lose all that it has put there.
 	if !s.Dirs.Admit(cmd.Kind(), v.Cluster.View().Layouts.SeveralHosts) {
-		return r, false
+		return r, ErrMustCommit
 	}
 
 	if s.reportForSetMtime(ctx, cmd) != nil {
-		return r, false
+		return r, ErrMustCommit
 	}
 
 	// The cache predicts nothing while the lease has lapsed.
@@ -104,9 +111,12 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 	// Each failed prediction names one thing that the cache lacks, and an operation such as a rename may lack
 	// several. Fetch them one by one. If the same is missing twice, another client keeps taking it away, and a
 	// synchronous call is cheaper than a contest.
-	op := command.Op{Cmd: cmd, Cred: *cred}
-	for tried := map[command.At]bool{}; ; {
+	for tried := map[metacache.Lack]bool{}; ; {
 		r = s.queueOp(ctx, op)
+		if r.Errno != 0 && cmd.Kind() != command.KindCreate { // Open may find a use for an existing file
+			accounted.End(0, 0, r.Errno)
+			return r, r.Errno
+		}
 		if r.Touched != nil {
 			r.s = s
 			r.account = acct
@@ -116,24 +126,26 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 			if c, ok := cmd.(*command.Unlink); ok && c.Dir {
 				s.Dirs.AcquireAhead(c.At.Dir)
 			}
-			return r, true
+			return r, nil
 		}
 
-		// What is lacking is either a lookup or a right. "./" keeps the two apart in tried. If the outcome names
-		// neither, need.Dir is 0: nothing that we could fetch would help.
-		need := r.Unknown
-		if r.Missing.Dir != 0 {
-			need = command.At{Dir: r.Missing.Dir, Path: "./" + r.Missing.Path}
+		if r.Lack == (metacache.Lack{}) || tried[r.Lack] {
+			return r, ErrMustCommit
 		}
-		if need.Dir == 0 || tried[need] || !s.obtain(ctx, cmd, &r.Outcome) {
-			return r, false
+		tried[r.Lack] = true
+		if r.Groups {
+			op.Cred.Groups = []uint32{} // not nil, which stands for unknown
+			if by.ReadGroups != nil {
+				op.Cred.Groups = append(op.Cred.Groups, by.ReadGroups()...)
+			}
+		} else if !s.obtain(ctx, cmd, r.Lack) {
+			return r, ErrMustCommit
 		}
-		tried[need] = true
 	}
 }
 
 // obtain fetches what the cache lacks for an operation, if that is likely to pay off.
-func (s *sessionState) obtain(ctx context.Context, cmd command.Command, lack *metacache.Outcome) bool {
+func (s *sessionState) obtain(ctx context.Context, cmd command.Command, lack metacache.Lack) bool {
 	// An exclusive delegation of the directory is best, since it covers every name. If other clients use the
 	// directory too, a shared delegation with a reservation of each name will do.
 	if at := lack.Missing; at.Dir != 0 {
@@ -148,13 +160,17 @@ func (s *sessionState) obtain(ctx context.Context, cmd command.Command, lack *me
 	if s.Cache.Delegations() == 0 && !s.Dirs.Wants(0) {
 		return false
 	}
+	if lack.Xattr != "" {
+		_, err := s.fetchXattr(ctx, &wire.XattrRequest{At: lack.Unknown, NoFollow: true, Name: lack.Xattr})
+		return err == nil || IsErrno(err, syscall.ENODATA)
+	}
 	req := &wire.LookupRequest{At: lack.Unknown, NoFollow: true, Grant: true, MayLag: s.Cache.MayLag()}
 	_, _, err := s.lookup(ctx, req)
 	return err == nil
 }
 
-// queueOp applies op to the cache and queues it, if the cache can predict the result.
-func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResult) {
+// queueOp applies op to the cache and queues it, together with a report of each writer in reported.
+func (s *sessionState) queueOp(ctx context.Context, op command.Op, reported ...session.Reporter) (r asyncResult) {
 	// All of this runs with the queue locked. Operations thus reach the leader in the order in which they changed
 	// the cache, and no write report is taken between an operation and its effect on the file's writer.
 	pending := s.Dirs.Predict(ctx, &op, func() *metacache.Outcome {
@@ -165,31 +181,44 @@ func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResul
 		// writer through createEpoch, tell whether its chain has lost power in between.
 		op.Epoch = view.Epoch
 
-		// The cached attributes lack the unreported writes, so the writer must order a SetAttr against them: its
-		// ctime must be later than theirs, and an mtime that it sets must survive their report.
+		// The cached attributes lack the unreported writes, so the writer must order a change of its file against them:
+		// the new ctime must be later than theirs, and a new mtime must survive their report.
 		var w *writer
-		set, _ := op.Cmd.(*command.SetAttr)
 		r.writerClock = s.writers.clock.Load()
-		if set != nil {
-			w, _ = s.writers.find(set.At.Dir, 0)
+		if at := command.Paths(op.Cmd)[0]; at.Path == "" {
+			w, _ = s.writers.find(at.Dir, 0)
 		}
 		if w != nil {
 			op.Time = locked(w, func() posix.Time { return w.state.NextChangeTime(op.Time) })
 		}
 
+		// The open of a reader is recorded first. Otherwise a revocation of the new file could be acknowledged without
+		// reporting the open.
+		create, _ := op.Cmd.(*command.Create)
+		opensReader := create != nil && create.Read && !create.Write && op.Ino != 0
+		if opensReader {
+			s.Opens.AddLocal(op.Ino)
+		}
+
 		var prefix *placement.PrefixRequest
 		r.Outcome = s.Cache.Apply(&op, func(dir placement.Layout) placement.Layout {
-			prefix = new(s.prefixes.reserve())
 			l := view.Layouts.Choose(dir, LocalHost(), uint64(op.Ino))
+			if !create.Write {
+				return l
+			}
+			prefix = new(s.prefixes.reserve())
 			return view.Layouts.AddLocalPrefix(l, LocalHost(), uint64(op.Ino), *prefix)
 		})
 		if r.Touched != nil && w != nil {
-			w.update(func() { w.state.QueueSetAttr(set, op.Time) })
+			w.update(func() { w.state.QueueChange(op.Cmd, op.Time) })
+		}
+		if r.Touched == nil && opensReader {
+			s.Opens.Remove(op.Ino)
 		}
 
 		// The leader gives every creator the same initial grant, so we can write under it before the create is
 		// sent. The inode number is new, so no earlier writer can have returned that grant.
-		if r.Touched != nil && op.Cmd.Kind() == command.KindCreate {
+		if r.Touched != nil && create != nil && create.Write {
 			predicted := &command.Result{Attr: r.Attr, Layout: r.Layout, Grant: command.InitialGrant(r.Layout)}
 
 			// The largest clock value tells add that no writer has been removed since the grant.
@@ -200,9 +229,9 @@ func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResul
 		if prefix != nil {
 			s.prefixes.settle(*prefix, r.writer)
 		}
-		s.prefixes.recordRemoval(op.Victim)
+		s.prefixes.recordRemoval(r.Removed)
 		return &r.Outcome
-	})
+	}, reported...)
 	r.pending = pending
 	return r
 }

@@ -231,7 +231,7 @@ func TestPredictionsMatchLeader(t *testing.T) {
 			cmd := []command.Command{
 				&command.Mkdir{At: at(name), Mode: 0o777, Umask: 0o27}, &command.Symlink{At: at(name), Target: "to"},
 			}[i%2]
-			if e, ok := a.MutateAsync(t.Context(), root, cmd); ok {
+			if e, err := a.MutateAsync(t.Context(), asRoot, cmd); err == nil {
 				predicted[name] = e.Attr
 			}
 		}
@@ -263,3 +263,5 @@ func TestCreateRecallsNegativeEntry(t *testing.T) {
 		}
 	})
 }
+
+var asRoot = volume.Caller{Cred: root}

@@ -109,7 +109,7 @@ func (m *mount) mutate(cmd command.Command) error {
 		defer m.forget(command.At{Dir: m.fetch(at).Ino}, command.At{Dir: at.Dir}, at)
 	}
 	if cmd.Kind() != command.KindLink {
-		if _, ok := m.MutateAsync(m.t.Context(), root, cmd); ok {
+		if _, err := m.MutateAsync(m.t.Context(), asRoot, cmd); err == nil {
 			return nil
 		}
 	}
@@ -121,7 +121,7 @@ func (m *mount) mutate(cmd command.Command) error {
 func (m *mount) appendTo(at command.At, n int) {
 	var h *volume.Handle
 	if m.fetch(at).Ino == 0 {
-		h, _ = m.CreateAsync(m.t.Context(), root, at, os.O_WRONLY, 0o644, 0)
+		h, _ = m.CreateAsync(m.t.Context(), asRoot, at, os.O_WRONLY, 0o644, 0)
 	}
 	var err error
 	if h == nil {

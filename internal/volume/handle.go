@@ -70,9 +70,17 @@ func (h *Handle) Flags() int { return h.flag }
 // Closed reports whether Close has been called.
 func (h *Handle) Closed() bool { return h.closed.Load() }
 
-// Check returns an error if the handle is closed or cannot be reclaimed. If the file was
-// created asynchronously, it waits for the create to commit and returns its error.
+// Check returns an error if the handle is closed or cannot be reclaimed, or its queued create has failed.
 func (h *Handle) Check(ctx context.Context) error { return h.checkReady(ctx, true) }
+
+// checkCommitted is like Check, but first waits for a queued create. It precedes requests to the leader, for which a
+// file whose create has failed would merely be missing.
+func (h *Handle) checkCommitted(ctx context.Context) error {
+	if err := h.pending.Wait(ctx); err != nil {
+		return err
+	}
+	return h.Check(ctx)
+}
 
 // OpenAttr returns the file's attributes at the time it was opened.
 func (h *Handle) OpenAttr() posix.Attr { return h.attr }
@@ -101,9 +109,11 @@ func (h *Handle) statSince(ctx context.Context, generation uint64) (posix.Attr, 
 
 // getAttr fetches attributes for use within other operations, without accounting or rate limiting.
 func (h *Handle) getAttr(ctx context.Context, want wire.AttrOptions) (posix.Attr, error) {
-	if err := h.Check(ctx); err != nil {
+	if err := h.checkCommitted(ctx); err != nil {
 		return posix.Attr{}, err
 	}
+	endQuery := h.sessions.inodes.beginSizeQuery(command.At{Dir: h.attr.Ino})
+	defer endQuery()
 	a, err := h.sessions.getAttr(ctx, h.attr.Ino, want)
 	if err == nil && h.f != nil {
 		h.f.updateAttr(&a)
@@ -122,13 +132,13 @@ func (h *Handle) checkOpen(allowed bool) error {
 	return nil
 }
 
-// checkReady runs checkOpen and then waits for the file's pending create, if any.
+// checkReady combines checkOpen and Check.
 func (h *Handle) checkReady(ctx context.Context, allowed bool) error {
 	if err := h.checkOpen(allowed); err != nil {
 		return err
 	}
 	b := h.binding.Load()
-	if err := h.pending.Wait(ctx); err != nil {
+	if err := h.pending.Err(); err != nil {
 		return err
 	}
 
@@ -536,7 +546,7 @@ func (h *Handle) SetAttr(ctx context.Context, c *command.SetAttr) (_ posix.Attr,
 }
 
 func (h *Handle) setAttr(ctx context.Context, c *command.SetAttr) (posix.Attr, error) {
-	if err := h.Check(ctx); err != nil {
+	if err := h.checkCommitted(ctx); err != nil {
 		return posix.Attr{}, err
 	}
 	c.At = command.At{Dir: h.attr.Ino}
@@ -555,6 +565,9 @@ func (h *Handle) Truncate(ctx context.Context, size int64) error {
 	}
 	if size < 0 || !h.writable() {
 		return syscall.EINVAL
+	}
+	if done, err := h.tryExtend(ctx, size); done || err != nil {
+		return err
 	}
 	_, err := h.SetAttr(ctx, &command.SetAttr{Mask: command.SetSize, Size: size, Handle: true})
 	return err
@@ -589,6 +602,9 @@ func (h *Handle) Close() error {
 
 	// A directory's handle has no file state.
 	if h.f != nil {
+		if h.readable() {
+			h.f.readers.Add(-1)
+		}
 		h.sessions.inodes.put(h.f)
 	}
 	return nil
@@ -644,10 +660,9 @@ func (h *Handle) sync(ctx context.Context) error {
 		return err
 	}
 
-	// Durable data is useless if the file's create or rename is still in the queue. For a directory, that is all
-	// there is to do.
-	if err := h.sessions.FlushOps(ctx, h.attr.Ino); err != nil || h.f == nil {
-		return err
+	// A directory has no data.
+	if h.f == nil {
+		return h.sessions.FlushOps(ctx, h.attr.Ino)
 	}
 
 	// fsync covers what any client had written before the open, so it must know how far that reaches.
@@ -688,6 +703,17 @@ func (h *Handle) sync(ctx context.Context) error {
 		return nil
 	})
 	if err != nil {
+		return err
+	}
+
+	// Durable data is useless if the file's create or rename is still in the queue. A report has taken the queue along,
+	// so this costs no second commit.
+	if err := h.sessions.FlushOps(ctx, h.attr.Ino); err != nil {
+		return err
+	}
+
+	// Another fsync may have taken the error of a failed create.
+	if err := h.pending.Err(); err != nil {
 		return err
 	}
 

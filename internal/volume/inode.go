@@ -22,12 +22,17 @@ type inodeTable struct {
 	readahead *readahead.Pool
 	mu        sync.Mutex
 	open      map[posix.Ino]*inode
+
+	// These count the calls between beginSizeQuery and its end. A collision of two inodes only costs a commit.
+	queriesByInode [256]atomic.Int32
+	queriesByName  atomic.Int32
 }
 
 // inode is the state shared by all handles of one file.
 type inode struct {
 	*chunkio.File
-	refs    int // guarded by inodeTable.mu
+	refs    int          // guarded by inodeTable.mu
+	readers atomic.Int32 // handles that can read
 	size    cachedSize
 	writing atomic.Bool   // cached: some client has the file open for writing
 	changes atomic.Uint64 // number of data modifications by this client

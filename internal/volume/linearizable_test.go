@@ -163,13 +163,14 @@ func (r *racer) change(name int) nameCall {
 	switch c.kind {
 	case "link":
 	case "create":
-		if h, _ := r.CreateAsync(r.t.Context(), root, path, syscall.O_WRONLY, c.file.perm, 0); h != nil {
+		if h, _ := r.CreateAsync(r.t.Context(), asRoot, path, syscall.O_WRONLY, c.file.perm, 0); h != nil {
 			c.local = true
 			c.file.ino = h.Ino()
 			r.hasFailed(h.Close())
 		}
 	default:
-		_, c.local = r.MutateAsync(r.t.Context(), root, cmd)
+		_, err := r.MutateAsync(r.t.Context(), asRoot, cmd)
+		c.local = err == nil
 	}
 	if !c.local {
 		res, err := r.Mutate(r.t.Context(), root, cmd)

@@ -105,6 +105,9 @@ func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, 
 	// Under a lock delegation, Query may know that there is no conflict, and leave r as it is.
 	r := &wire.LockReply{}
 	err := h.sessions.locks.Query(ctx, s.Session, l, func() (err error) {
+		if err := s.Queue.IgnoreEnd(s.Queue.FlushOps(ctx, l.Ino, s.Cluster.Timeout)); err != nil {
+			return err
+		}
 		r, err = route.CallLeader(ctx, h.sessions.Cluster, wire.FindLock, &wire.LockRequest{Session: s.ID, Lock: l})
 		return err
 	})
@@ -159,6 +162,9 @@ func (ss *sessions) MayHaveLostLocks() bool {
 // completed read, and the file has changed since the lock was acquired. Other files, such as the
 // program and its input, stay readable.
 func (h *Handle) validateRead(ctx context.Context) error {
+	if err := h.sessions.locks.ConfirmForRead(ctx, h.sessions.current.Load().Session); err != nil {
+		return err
+	}
 	if !h.sessions.MayHaveLostLocks() {
 		return nil
 	}

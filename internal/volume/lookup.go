@@ -3,6 +3,7 @@ package volume
 import (
 	"context"
 	"fmt"
+	"slices"
 	"syscall"
 	"time"
 
@@ -199,7 +200,11 @@ func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.Xat
 	if s == nil {
 		return route.CallLeader(ctx, v.Cluster, wire.Xattr, req)
 	}
+	return s.fetchXattr(ctx, req)
+}
 
+// fetchXattr sends req to the leader, and caches the response if it can. It modifies req.
+func (s *sessionState) fetchXattr(ctx context.Context, req *wire.XattrRequest) (*wire.XattrReply, error) {
 	// The file's create or chmod may still be queued. Changes of a shared directory's entries do not affect its
 	// extended attributes, so a query by inode does not wait for those. The ticket keeps the response out of the
 	// cache if a revocation overtakes it.
@@ -208,7 +213,7 @@ func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.Xat
 	if err != nil {
 		return nil, err
 	}
-	r, err = route.CallLeader(ctx, v.Cluster, wire.Xattr, req)
+	r, err := route.CallLeader(ctx, s.Cluster, wire.Xattr, req)
 
 	// The cache holds single values by inode, and the response does not say which inode a path has led to.
 	if req.At.Path != "" || req.Name == "" {
@@ -457,10 +462,8 @@ func (v *Volume) CachedXattr(cred *posix.Cred, ino posix.Ino, name string) (valu
 		return nil, 0, false
 	}
 	a, value, ok := s.Cache.Xattr(ino, name)
-
-	// An empty name requests the list of names, which the cache knows only if the inode has no attributes at all.
-	if name == "" || !ok {
-		return nil, 0, ok && !a.HasXattrs
+	if !ok {
+		return nil, 0, false
 	}
 
 	// Respond only where success or ENODATA is certain. The empty cases leave all other errors to the leader, so
@@ -477,4 +480,14 @@ func (v *Volume) CachedXattr(cred *posix.Cred, ino posix.Ino, name string) (valu
 		return value, 0, true
 	}
 	return nil, 0, false
+}
+
+// CachedXattrNames is like [Volume.CachedXattr] for the list of an inode's extended attributes.
+func (v *Volume) CachedXattrNames(cred *posix.Cred, ino posix.Ino) (names []string, ok bool) {
+	s := v.findCachingSession()
+	if s == nil {
+		return nil, false
+	}
+	names, ok = s.Cache.ListXattrs(ino)
+	return slices.DeleteFunc(names, func(name string) bool { return !cred.ListsXattr(name) }), ok
 }

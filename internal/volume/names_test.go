@@ -211,7 +211,7 @@ func (n *nameModel) change(m *mount, at command.At) command.At {
 	n.check(m, at)
 	switch to := n.draw(); {
 	case n.inodes[at] == 0:
-		h, _ := m.CreateAsync(m.t.Context(), root, at, os.O_WRONLY, 0o644, 0)
+		h, _ := m.CreateAsync(m.t.Context(), asRoot, at, os.O_WRONLY, 0o644, 0)
 		var err error
 		if h != nil {
 			n.queued++
@@ -360,7 +360,7 @@ func TestMoveFromShareReplacesPrivateFile(t *testing.T) {
 		}
 		d.a.mustQueueCreate(d.at("new"))
 		move := &command.Rename{Old: d.at("new"), New: command.At{Dir: res.Attr.Ino, Path: "old"}}
-		if _, queued := d.a.MutateAsync(t.Context(), root, move); !queued {
+		if _, err := d.a.MutateAsync(t.Context(), asRoot, move); err != nil {
 			t.Fatal("the move was not queued")
 		}
 		must(t, d.a.FlushOps(t.Context(), d.ino))

@@ -31,6 +31,9 @@ func (v *Volume) Open(
 	}
 	defer func() { b.End(0, 0, err) }()
 
+	endQuery := v.inodes.beginSizeQuery(at)
+	defer endQuery()
+
 	// This runs again if the session turns out to have expired, so it starts with a fresh handle.
 	err = v.withSession(ctx, func(s *sessionState) error {
 		h = &Handle{sessions: v.sessions, opener: opener{cred: cred}, flag: flag, account: b.Account}
@@ -62,6 +65,9 @@ func (v *Volume) Open(
 // attach gives the handle of a regular file its inode. Earlier losses are not the handle's to report.
 func (h *Handle) attach(layout placement.Layout, a *posix.Attr) {
 	h.f = h.sessions.inodes.get(layout, a)
+	if h.readable() {
+		h.f.readers.Add(1)
+	}
 	h.seenLosses.Store(h.f.Dirty.Losses())
 	h.flushErrs.Open(&h.f.flushErrs)
 }
@@ -192,8 +198,7 @@ func (h *Handle) initWriter(ctx context.Context, s *sessionState, cmd command.Co
 		h.f.hasCaps.Store(true)
 	}
 
-	// Counting a truncation as a change voids the readahead of other handles. A plain open of an existing file is
-	// the only kind that OpenCached can repeat, so only such a file is worth keeping open after its close.
+	// Counting a truncation as a change voids the readahead of other handles. See OpenCached for which files linger.
 	switch {
 	case res.Created:
 	case h.flag&os.O_TRUNC != 0:
@@ -251,8 +256,8 @@ func (h *Handle) openRead(ctx context.Context, s *sessionState, at command.At) e
 	return err
 }
 
-// OpenCached is like [Volume.Open] for an inode, without an RPC. It returns nil if the caller must use Open. cred
-// need not have the supplementary groups.
+// OpenCached is like [Volume.Open] for an inode, without a request to the leader. It returns nil if the caller must use
+// Open. cred need not have the supplementary groups.
 //
 // Many programs open files with O_RDWR only to read them. Such a handle therefore starts as a reader, and the
 // caller must call [Handle.PrepareWrite] before each modification.
@@ -262,21 +267,29 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 	h.account = v.Usage.Find(ctx, cred, command.At{Dir: ino})
 
 	// The leader does not take a restricted client's word that it has a file open, so that client must open it
-	// there before it can be unlinked. A truncation needs a commit, and a rate limit may have to delay the call.
-	if s == nil || v.identity.IsRestricted() || flag&os.O_TRUNC != 0 || h.account.IsLimited() {
+	// there before it can be unlinked. A rate limit may have to delay the call.
+	if s == nil || v.identity.IsRestricted() || h.account.IsLimited() {
 		return nil
 	}
 	s.Revalidate(ctx)
 	accounted := h.account.BeginUnlimited()
 	start := s.writers.clock.Load()
+	endQuery := v.inodes.beginSizeQuery(command.At{Dir: ino})
+	defer endQuery()
 
-	// A writable handle can borrow the registration of a writer that the session still has. Failing that, it could
-	// start as a reader, but with O_WRONLY or O_APPEND a write is sure to follow, and nothing would be saved.
+	// A writable handle can borrow the registration of a writer that the session still has. Failing that, it can start
+	// as a reader, which saves a commit unless a write follows. With O_WRONLY that is rare, and worthwhile only for a
+	// touch whose other calls can be queued.
 	b := &binding{s: s}
-	if w, _ := s.writers.find(ino, 0); h.writable() && w != nil && w.retain() {
+	truncates := flag&os.O_TRUNC != 0
+	w, _ := s.writers.find(ino, 0)
+	switch {
+	case truncates && (w == nil || !locked(w, w.state.MayEmpty)):
+		return nil
+	case h.writable() && w != nil && locked(w, w.state.Borrow):
 		b.w = w
 		b.borrowed = true
-	} else if h.writable() && flag&(syscall.O_ACCMODE|os.O_APPEND) != os.O_RDWR {
+	case truncates, h.writable() && flag&os.O_APPEND != 0, !h.readable() && !s.Cache.IsHeld(ino):
 		return nil
 	}
 
@@ -322,8 +335,14 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 		h.attach(in.Layout, &in.Attr)
 	}
 
+	if truncates && !h.tryEmpty(ctx) {
+		_ = h.Close() // cannot fail, since this is the first close
+		return nil
+	}
+
 	// A program that keeps reopening the file keeps its writer registered, so that the next open can borrow it too.
-	if b.w != nil {
+	// That excludes a file that is being rewritten, which a drain would take for half written as long as it is open.
+	if b.w != nil && !truncates {
 		s.lingering.recordOpen(b.w)
 	}
 

@@ -51,7 +51,7 @@ func withPrefixes(t *testing.T, test func(t *testing.T, m prefixMount, other *vo
 func (m prefixMount) save(name string, n int, off int64) uint64 {
 	var h *volume.Handle
 	if m.random.IntN(4) > 0 {
-		h, _ = m.CreateAsync(m.t.Context(), root, at(name), os.O_WRONLY, 0o644, 0)
+		h, _ = m.CreateAsync(m.t.Context(), asRoot, at(name), os.O_WRONLY, 0o644, 0)
 	}
 	if h == nil {
 		h = create(m.t, m.Volume, name)
@@ -66,7 +66,7 @@ func (m prefixMount) save(name string, n int, off int64) uint64 {
 
 func (m prefixMount) mutate(cmd command.Command) {
 	if m.random.IntN(2) > 0 {
-		if _, ok := m.MutateAsync(m.t.Context(), root, cmd); ok {
+		if _, err := m.MutateAsync(m.t.Context(), asRoot, cmd); err == nil {
 			return
 		}
 	}

@@ -1,12 +1,15 @@
 package volume
 
 import (
+	"cmp"
 	"context"
+	"io"
 	"os"
 	"syscall"
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
@@ -195,7 +198,16 @@ func (h *Handle) Seek(ctx context.Context, off int64, whence int) (int64, error)
 		return 0, err
 	}
 	for {
-		a, err := h.statFlushed(ctx)
+		// A file without holes needs no request.
+		var a posix.Attr
+		var err error
+		size, dense := h.findDenseSize()
+		if dense {
+			a.Size = size
+		} else {
+			a, err = h.statFlushed(ctx)
+		}
+
 		seek := h.f.SeekData
 		ifDense := off
 		switch {
@@ -209,7 +221,7 @@ func (h *Handle) Seek(ctx context.Context, off int64, whence int) (int64, error)
 			seek = h.f.SeekHole
 			ifDense = a.Size
 		}
-		if a.Released {
+		if dense || a.Released {
 			return ifDense, nil
 		}
 		found, seekErr := seek(ctx, off, a.Size)
@@ -233,7 +245,7 @@ func (h *Handle) Seek(ctx context.Context, off int64, whence int) (int64, error)
 const maxCopyBytes = 256 << 20
 
 // CopyTo implements copy_file_range(2). It copies up to n bytes from offset off of h to offset at
-// of to, directly between the nodes, and returns the number copied, which is 0 at end of file.
+// of to, and returns the number copied, which is 0 at end of file. Large copies run between the nodes.
 // Overlapping ranges of the same file return EINVAL.
 func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copied int64, err error) {
 	if err := h.checkIO(ctx, h.readable()); err != nil {
@@ -249,6 +261,10 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 		return 0, syscall.EINVAL
 	case at > posix.FileSizeMax-n:
 		return 0, syscall.EFBIG
+	}
+
+	if size, ok := h.findDenseSize(); ok && size-off <= maxBufferedCopy && h.attr.Ino != to.attr.Ino {
+		return h.copyBuffered(ctx, to, off, at, min(n, size-off))
 	}
 
 	// The limits apply before any work, and thus to the requested length. What was really copied is accounted at
@@ -278,6 +294,34 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 		}
 	}
 	return int64(done), err
+}
+
+// findDenseSize returns the file's size, if the cached attributes show that it has no holes.
+func (h *Handle) findDenseSize() (size int64, ok bool) {
+	e, ok := h.sessions.CachedEntry(command.At{Dir: h.attr.Ino})
+	return e.Attr.Size, ok && e.Attr.Blocks*512 >= e.Attr.Size
+}
+
+// maxBufferedCopy is the longest copy that passes through the client. A copy by the nodes takes a commit and several
+// round trips, during which a network carries about this much.
+const maxBufferedCopy = 1 << 20
+
+// copyBuffered copies like a read and a write of the program, with their prefetching and buffering.
+func (h *Handle) copyBuffered(ctx context.Context, to *Handle, off, at, n int64) (int64, error) {
+	if n <= 0 {
+		return 0, h.validateRead(ctx)
+	}
+	buf := bufpool.Get(int(n))
+	defer buf.Release()
+	got, readErr := h.ReadAt(ctx, buf.B, off)
+	if readErr == io.EOF {
+		readErr = nil
+	}
+	written, err := to.WriteAt(ctx, buf.B[:got], at)
+	if err != nil && to.flag&syscall.O_DSYNC != 0 {
+		return 0, err // the bytes may not be durable
+	}
+	return int64(written), cmp.Or(err, readErr)
 }
 
 // copyRange copies up to n bytes, given the attributes of the source. If the source is truncated

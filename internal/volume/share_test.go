@@ -38,7 +38,7 @@ func (m *mount) createNew(at command.At) (queued bool, err error) {
 	if m.fetch(at).Ino != 0 {
 		return false, syscall.EEXIST
 	}
-	if h, _ := m.CreateAsync(m.t.Context(), root, at, os.O_WRONLY, 0o644, 0); h != nil {
+	if h, _ := m.CreateAsync(m.t.Context(), asRoot, at, os.O_WRONLY, 0o644, 0); h != nil {
 		return true, h.Close()
 	}
 	h, err := m.Open(m.t.Context(), root, at, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o644, 0)
@@ -58,7 +58,7 @@ func (m *mount) mustQueueCreate(at command.At) {
 func (m *mount) mustQueueUnlink(at command.At) {
 	m.t.Helper()
 	defer m.forget(at, command.At{Dir: at.Dir})
-	if _, queued := m.MutateAsync(m.t.Context(), root, &command.Unlink{At: at}); !queued {
+	if _, err := m.MutateAsync(m.t.Context(), asRoot, &command.Unlink{At: at}); err != nil {
 		m.t.Fatalf("unlink of %s was not queued", at.Path)
 	}
 }
@@ -146,7 +146,7 @@ func TestRecallOfRenamesWaitsForNoTimer(t *testing.T) {
 	withSharedDir(t, 1, func(t *testing.T, d *sharedDir) {
 		for _, names := range [][2]string{{"b30", "x"}, {"x", "y"}} {
 			rename := &command.Rename{Old: d.at(names[0]), New: d.at(names[1])}
-			if _, queued := d.a.MutateAsync(t.Context(), root, rename); !queued {
+			if _, err := d.a.MutateAsync(t.Context(), asRoot, rename); err != nil {
 				t.Fatalf("rename %v was not queued", names)
 			}
 		}

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"slices"
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -18,7 +19,7 @@ func (c *applier) applyBatch(m *command.Batch) command.Result {
 		// Each operation runs with the credentials and the time with which the mount has predicted its result.
 		header := &command.Header{Session: c.Session, Cred: op.Cred}
 		each := applier{State: c.State, tables: c.tables, Header: header, now: op.Time, sess: c.sess, op: op}
-		e := each.applyOp()
+		e := each.applyOp(m.Ops[:i])
 		c.sess = each.sess
 
 		// A result has room for one errno. If a later operation fails, the mount sends it again as the first of a
@@ -30,10 +31,23 @@ func (c *applier) applyBatch(m *command.Batch) command.Result {
 			return command.Result{Applied: i}
 		}
 	}
-	return command.Result{Applied: len(m.Ops)}
+	if len(m.Reports) == 0 {
+		return command.Result{Applied: len(m.Ops)}
+	}
+
+	// The reports get a version of their own, so that they have the same effect as in a command that follows.
+	c.version++
+	first := len(c.modifications)
+	r := c.reportWrites(&command.ReportWrites{Files: m.Reports})
+	for i := first; i < len(c.modifications); i++ {
+		c.modifications[i].Reported = true
+	}
+	r.Applied = len(m.Ops)
+	return r
 }
 
-func (c *applier) applyOp() syscall.Errno {
+// applyOp applies c.op. earlier are the operations that the same command has applied before.
+func (c *applier) applyOp(earlier []command.Op) syscall.Errno {
 	// The return of a delegation travels in the batch, so that it cannot overtake the operations queued under it.
 	if m, ok := c.op.Cmd.(*command.ReturnDelegation); ok {
 		// The same command returns a share. Returning what the session does not hold succeeds, but must not end the
@@ -53,8 +67,11 @@ func (c *applier) applyOp() syscall.Errno {
 		}
 		return 0
 	}
-	if e := c.checkOp(); e != 0 {
+	if e := c.checkOp(earlier); e != 0 {
 		return e
+	}
+	if want, ok := RequestedLock(c.Session, c.op.Cmd); ok {
+		return c.setLock(want).Errno
 	}
 	r := c.dispatchNamespace(c.op.Cmd)
 
@@ -90,48 +107,41 @@ func (c *applier) skipIno() {
 
 // checkOp refuses an operation that could undo another client's work. That is possible only if the
 // session has lost its delegation. New names are always accepted, since they replace nothing.
-func (c *applier) checkOp() syscall.Errno {
-	valid := true
+func (c *applier) checkOp(earlier []command.Op) syscall.Errno {
+	// With an inode number outside its reserved ranges, a create could collide with another file's chunks.
+	if !c.op.MayBeQueued() || c.op.Creates() && !c.isReserved(c.op.Ino) {
+		return syscall.EINVAL
+	}
+
+	// undisturbed says that the operation still means what it did when it was acknowledged. A mount may queue an
+	// unlink, pause, lose its delegation, and send the unlink after another client has written a new file of that
+	// name. Refusing all late operations would be simpler, but they have been acknowledged.
 	undisturbed := true
-
-	// valid says that a mount could have predicted the operation. undisturbed says that it still means what it did
-	// then: a mount may queue an unlink, pause, lose its delegation, and send the unlink after another client has
-	// written a new file of that name. Refusing all late operations would be simpler, but they have been
-	// acknowledged.
 	switch m := c.op.Cmd.(type) {
-	case *command.Create:
-		// With an inode number outside its reserved ranges, a create could collide with another file's chunks.
-		// A mount predicts only creates of names that it knows to be absent. Opening an existing file would
-		// contradict that prediction, and an O_TMPFILE file has no name that a delegation could cover.
-		valid = m.Exclusive && !m.Tmpfile && c.isReserved(c.op.Ino)
-	case *command.Mkdir, *command.Symlink:
-		valid = c.isReserved(c.op.Ino)
+	case *command.Link:
+		// Another mount that holds the file by now counts on knowing all of its links.
+		n := c.inodes.get(m.Old.Dir)
+		undisturbed = n == nil || !c.hasOtherHolder(n)
+	case *command.Lock:
+		// Even if the lock is free again, another client may have held it after it was granted to our sender's program.
+		// That is impossible for a file that has not existed before this command.
+		createsFile := func(op command.Op) bool { return op.Ino == m.Ino }
+		n := c.inodes.get(m.Ino)
+		undisturbed = m.Type == command.Unlock || n != nil && c.holds(n.Scope()) ||
+			slices.ContainsFunc(earlier, createsFile)
 	case *command.Unlink:
-		// The empty credential is root's. Permissions are checked when the operation is applied.
-		n, _ := c.findInode(m.At, true, &posix.Cred{})
-
-		// For an rmdir, n.Scope() is the removed directory itself, which has a delegation of its own.
-		stillHeld := c.holds(m.At.Dir) && (n == nil || c.holds(n.Scope()))
-		undisturbed = stillHeld || n != nil && c.isExpectedVictim(m.At)
+		undisturbed = c.holdsEntry(m.At) || c.op.Victim != 0 && c.isExpectedVictim(m.At)
 	case *command.Rename:
-		// Mounts predict neither an exchange nor a whiteout, and the test below would not cover them.
-		valid = m.Flags&^command.RenameNoReplace == 0
-		undisturbed = c.holds(m.Old.Dir) && c.holds(m.New.Dir) || c.isUnaffectedRename(m)
-	case *command.SetAttr:
-		// A path could lead to another inode by now. The size is not among AsyncAttrs, since a truncation needs
-		// recalls and a fence before it may be acknowledged.
-		valid = m.At.Path == "" && m.Mask&^command.AsyncAttrs == 0
-		n := c.inodes.get(m.At.Dir)
+		stillHeld := c.holdsEntry(m.Old) && c.holdsEntry(m.New)
+		undisturbed = stillHeld || c.isUnaffectedRename(m)
+	case *command.SetAttr, *command.SetXattr, *command.RemoveXattr:
+		n := c.inodes.get(command.Paths(m)[0].Dir)
 
 		// A later ctime means that the attributes were changed after this operation was acknowledged. A missing
-		// inode is let through, so that setAttr returns the proper error.
+		// inode is let through, so that the command returns the proper error.
 		undisturbed = n == nil || c.holds(n.Scope()) || c.isUntouched(n) && n.Ctime <= c.now
-	default:
-		valid = false
 	}
-	if !valid {
-		return syscall.EINVAL
-	} else if !undisturbed {
+	if !undisturbed {
 		return syscall.EBUSY
 	}
 	return 0
@@ -168,6 +178,14 @@ func (c *applier) isExpectedVictim(at command.At) bool {
 func (c *applier) isUnaffectedRename(m *command.Rename) bool {
 	n, _ := c.findInode(m.Old, true, &posix.Cred{})
 	return n != nil && n.Ino == c.op.Source && !c.hasOtherHolder(n) && c.isExpectedVictim(m.New)
+}
+
+// holdsEntry reports whether the session's delegations cover both a name and the inode that it leads to, if any. A
+// subdirectory has a delegation of its own.
+func (c *applier) holdsEntry(at command.At) bool {
+	// The empty credential is root's. Permissions are checked when the operation is applied.
+	n, _ := c.findInode(at, true, &posix.Cred{})
+	return c.holds(at.Dir) && (n == nil || c.holds(n.Scope()))
 }
 
 // holds reports whether the session has a delegation of dir, which may be revoked.

@@ -127,13 +127,19 @@ func (t *tables) findLockFences(want *lock) []fence {
 	return t.findUnfenced(yielding)
 }
 
-// LockFences returns the files whose fencing tokens must be delivered before want can be applied.
-// Until then, the command fails with [ErrDelegated].
-func (s *State) LockFences(want SessionLock) (inos []posix.Ino) {
+// LockFences returns the files whose fencing tokens must be delivered before the locks and unlocks of a session's
+// command can be applied. Until then, the command fails with [ErrDelegated].
+func (s *State) LockFences(session uint64, cmd command.Command) []posix.Ino {
 	t := readLock(s)
 	defer s.mu.RUnlock()
-	for _, f := range t.findLockFences(want.record()) {
-		inos = append(inos, f.ino)
+	return t.listLockFences(session, cmd)
+}
+
+func (t *tables) listLockFences(session uint64, cmd command.Command) (inos []posix.Ino) {
+	for _, want := range listRequestedLocks(session, cmd) {
+		for _, f := range t.findLockFences(want.record()) {
+			inos = append(inos, f.ino)
+		}
 	}
 	return inos
 }

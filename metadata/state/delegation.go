@@ -9,7 +9,7 @@ import (
 )
 
 // Delegation gives one session exclusive access to a directory's entries and attributes, and to the
-// attributes of the files whose only link is in it. The holder can predict the results of mutations
+// attributes of the files whose links are all in it. The holder can compute the results of mutations
 // there, so it acknowledges them at once and commits them later in a [command.Batch].
 type Delegation struct {
 	Dir     posix.Ino
@@ -246,9 +246,7 @@ func (s *State) AbandonedInos() (first posix.Ino, unused []posix.Ino, ok bool) {
 func (c *applier) blockedByDelegation(cmd command.Command) bool {
 	conflict := c.writeConflict(c.Header, cmd)
 	blocked := conflict.Blocks() || c.blockingDelegations(c.Session, cmd) != nil
-	if want, ok := RequestedLock(c.Session, cmd); ok && !blocked {
-		blocked = len(c.findLockFences(want.record())) > 0
-	}
+	blocked = blocked || c.listLockFences(c.Session, cmd) != nil
 
 	// checkSession may have evicted results and updated the working copy of the session. cacheResult, which
 	// normally stores that copy, is skipped for a blocked command.

@@ -99,13 +99,19 @@ func (c *applier) truncate(n *inode, size int64) {
 		c.setBlocksStale(n, size > 0 && !n.isDense())
 	}
 
-	// Writes that a revoked holder still has in its buffer predate this truncation, and must not be flushed after
-	// it.
-	c.revocations.Delete(revocation{ino: n.Ino})
+	if c.op == nil {
+		// Writes that a revoked holder still has in its buffer predate this truncation, and must not be flushed after
+		// it.
+		c.revocations.Delete(revocation{ino: n.Ino})
 
-	// Nothing would be left of any writes that have been lost, so the file is whole again.
-	if size == 0 {
-		c.purgeDirtyMarkers(n.Ino)
+		// Nothing would be left of any writes that have been lost, so the file is whole again.
+		if size == 0 {
+			c.purgeDirtyMarkers(n.Ino)
+		}
+	} else {
+		// A queued extension comes from that very holder, whose buffered writes have followed it. Like a report, it must
+		// not pass for another client's change; see isUntouched.
+		c.sess.reportedAt = c.version
 	}
 
 	c.truncateUnsynced(n, size)

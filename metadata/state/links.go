@@ -20,6 +20,22 @@ func (t *tables) addHardLink(ino, dir posix.Ino) {
 	t.hardLinks.Set(hardLink{ino, dir, l.count + 1})
 }
 
+// leaveParent must precede a change after which the links of n are no longer all in n.Parent. It moves the given number
+// of links, which are in that directory now, to the table of hard links.
+func (c *applier) leaveParent(n *inode, links uint32) {
+	if n.Parent == 0 {
+		return
+	}
+
+	// Sessions may cache the file as part of its directory's listing or delegation. The modification is recorded before
+	// Parent changes, because the leader finds those sessions through the old directory.
+	c.bumpVersion(n).Moved = true
+	if links > 0 {
+		c.hardLinks.Set(hardLink{n.Ino, n.Parent, links})
+	}
+	n.Parent = 0
+}
+
 // removeHardLink accounts for the removal of d, which need not be a hard link.
 func (t *tables) removeHardLink(d dentry) {
 	if l, ok := t.hardLinks.Delete(hardLink{ino: d.ino(), dir: d.dir}); ok && l.count > 1 {
@@ -79,7 +95,8 @@ func (t *namespaceTables) setNlink(n *inode, links uint32) {
 
 // fitsLink reports whether the caller may give n another name within trees.
 func (c *applier) fitsLink(n *inode, trees []posix.Ino) bool {
-	if n.Nlink == 0 || c.extraLinks[n.UID] < ownerBaseLinks+ownerLinksPerInode*c.usage[n.UID].Files {
+	// As in checkCreate, a quota does not refuse what a mount has acknowledged before the quota was set.
+	if c.op != nil || n.Nlink == 0 || c.extraLinks[n.UID] < ownerBaseLinks+ownerLinksPerInode*c.usage[n.UID].Files {
 		return true
 	}
 

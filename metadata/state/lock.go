@@ -94,7 +94,8 @@ func (c *applier) setLock(m SessionLock) command.Result {
 		// locks stay possible, so that readers of the old contents, which no longer change, are not interrupted.
 		return fail(syscall.ESTALE)
 	// At the limit, only requests that cannot add a range are served. Unlocking the middle of one adds a range.
-	case c.locks.Len() >= maxLocks && (m.Type != command.Unlock || c.splitsLock(want)):
+	// The operation of a batch has been acknowledged already.
+	case c.locks.Len() >= maxLocks && c.op == nil && (m.Type != command.Unlock || c.splitsLock(want)):
 		return fail(syscall.ENOLCK)
 	}
 	if m.Type != command.Unlock {
@@ -131,7 +132,9 @@ func (c *applier) setLock(m SessionLock) command.Result {
 	}
 	if m.Type != command.Unlock {
 		// From now on the protected data may change, so an expired session must not get a conflicting lock back.
+		// Nor must a mount that has lost the file's directory commit a lock that it had queued.
 		c.dropCourtesyConflicts(m.record())
+		c.disturbDelegation(c.inodes.get(m.Ino))
 		c.locks.Set(want)
 	}
 	return command.Result{Version: c.version}
@@ -177,6 +180,19 @@ func RequestedLock(session uint64, cmd command.Command) (SessionLock, bool) {
 		return SessionLock{Session: session, Lock: whole, Delegation: true}, true
 	}
 	return SessionLock{}, false
+}
+
+// listRequestedLocks is like RequestedLock, but also looks into a batch.
+func listRequestedLocks(session uint64, cmd command.Command) (all []SessionLock) {
+	if want, ok := RequestedLock(session, cmd); ok {
+		return []SessionLock{want}
+	}
+	if batch, ok := cmd.(*command.Batch); ok {
+		for i := range batch.Ops {
+			all = append(all, listRequestedLocks(session, batch.Ops[i].Cmd)...)
+		}
+	}
+	return all
 }
 
 // ConflictingLocks returns the held locks that prevent want from being granted.

@@ -79,11 +79,8 @@ func (c *applier) touchDir(dir *inode, name string, old posix.Ino) {
 // setEntry adds or replaces the entry name in dir so that it points to n, which must be
 // writable and already count that link.
 func (c *applier) setEntry(dir *inode, name string, n *inode) {
-	// Sessions may cache a file with one link as part of its directory's listing or delegation. That ends when the
-	// file moves or gets a second link. The modification is recorded before Parent changes, because the leader
-	// finds those sessions through the old directory.
-	if n.Parent != 0 && (n.Parent != dir.Ino || n.Nlink > 1) {
-		c.bumpVersion(n).Moved = true
+	if n.Parent != dir.Ino {
+		c.leaveParent(n, n.Nlink-1)
 	}
 
 	// The name is a substring of the command's path, all of which it would keep in memory without the copy.
@@ -95,18 +92,13 @@ func (c *applier) setEntry(dir *inode, name string, n *inode) {
 	}
 
 	// Quotas and subtree checks must get from an inode to its directories. Parent does that for free in the usual
-	// case of one link. With the second, both move to the table of hard links.
-	first := n.Parent
+	// case that all links are in one directory. Other files need the table of hard links.
 	switch {
 	// A directory records its parent in its ".." entry, which the caller maintains.
 	case n.Mode.IsDir():
 	case n.Nlink == 1:
 		n.Parent = dir.Ino
-	default:
-		n.Parent = 0
-		if first != 0 {
-			c.addHardLink(n.Ino, first)
-		}
+	case n.Parent == 0:
 		c.addHardLink(n.Ino, dir.Ino)
 	}
 	c.touchDir(dir, name, old.ino())

@@ -7,7 +7,7 @@ import (
 )
 
 // FindPaths is like [Frozen.Paths], but reads only the directories above inos, and at most limit
-// dentries. It omits the inodes that it has not found by then, and files that have had hard links.
+// dentries. It omits the inodes that it has not found by then, and files that have had links in several directories.
 func (s *Frozen) FindPaths(inos []posix.Ino, limit int) map[posix.Ino]string {
 	t := reveal(s.hidden)
 	wanted := map[posix.Ino]bool{}
@@ -39,6 +39,7 @@ func (s *Frozen) FindPaths(inos []posix.Ino, limit int) map[posix.Ino]string {
 			// A ".." entry points to a wanted ancestor too, but is not its name.
 			if d.dir == dir && d.name != ".." && wanted[d.ino()] {
 				names[d.ino()] = d
+				delete(wanted, d.ino()) // it may have another link here
 				count--
 			}
 			share--

@@ -80,11 +80,10 @@ func (c *applier) dropLink(dir, n *inode) {
 		c.endDelegation(n.Ino)
 		c.endShare(n.Ino, c.Session)
 	} else {
-		c.bumpVersion(n).Moved = true
 		c.setNlink(n, n.Nlink-1)
-		n.Parent = 0
 	}
 	if n.Nlink == 0 {
+		c.leaveParent(n, 0)
 		c.orphans.Set(n.Ino)
 	}
 }

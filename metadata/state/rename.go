@@ -180,6 +180,12 @@ func (c *applier) exchangeEntries(from, to resolvedPath) command.Result {
 	b := c.inodes.edit(to.node.Ino)
 	src := c.inodes.edit(from.dir.Ino)
 	dst := c.inodes.edit(to.dir.Ino)
+
+	// Unlike in a move, each file still has its old entry when it gets the new one.
+	if src != dst {
+		c.leaveParent(a, a.Nlink)
+		c.leaveParent(b, b.Nlink)
+	}
 	c.setEntry(src, from.name, b)
 	c.setEntry(dst, to.name, a)
 	c.reparentInode(a, src, dst)

@@ -109,7 +109,7 @@ func (c *applier) repairCount(f *Inconsistency) {
 	} else {
 		c.setNlink(n, uint32(f.want))
 
-		// Parent is valid only for a single link, which the wrong count may have feigned. 0 is always safe, since
+		// The links that the wrong count has hidden may be outside Parent. 0 is always safe, since
 		// rebuildHardLinks then records the file's directories.
 		n.Parent = 0
 		c.orphans.Delete(f.Ino)

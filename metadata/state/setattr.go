@@ -38,8 +38,11 @@ func (c *applier) setAttr(m *command.SetAttr) command.Result {
 
 	// Truncation and chown have side effects on the mode and the times. An explicit mode and explicit times are
 	// applied after them, so that they prevail.
-	if m.Mask&command.SetSize != 0 {
+	if m.Mask&command.SetSize != 0 && c.op == nil {
 		c.truncate(n, m.Size)
+	} else if m.Mask&command.SetSize != 0 {
+		// A mount queues only extensions. If the file is longer by now, size recovery has found later writes.
+		c.truncate(n, max(m.Size, n.Size))
 	}
 	if m.Mask&command.SetKillPriv != 0 {
 		c.clearPrivileges(n)
@@ -100,7 +103,7 @@ func (c *applier) checkSetAttr(n *inode, m *command.SetAttr) syscall.Errno {
 	}
 
 	// Quotas count holes too, so an extension is checked like a write.
-	if e == 0 && m.Mask&(command.SetSize|command.CheckQuota) != 0 && !c.mayGrow(n, m.Size-n.Size) {
+	if e == 0 && c.op == nil && m.Mask&(command.SetSize|command.CheckQuota) != 0 && !c.mayGrow(n, m.Size-n.Size) {
 		e = syscall.EDQUOT
 	}
 

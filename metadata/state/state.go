@@ -37,6 +37,8 @@ type Modification struct {
 	// Unfenced means that a truncation has reached the targets. Nothing needs to be revoked: the truncation revoked
 	// the cached sizes when it began, and none are granted while a fence is pending.
 	Unfenced bool
+	// Reported means that the change comes from a write report of a batch, whose sender waits for no revocation.
+	Reported bool
 	// Returned means that nothing has changed, but Holder's delegation of directory Ino has ended.
 	Returned bool
 	Shared   bool // with Returned: the delegation was a share
@@ -161,8 +163,7 @@ func (c *applier) dispatchNamespace(cmd command.Command) command.Result {
 }
 
 func (c *applier) dispatch(cmd command.Command) command.Result {
-	// The handlers are not methods of the commands, because clients import those and must not link the state
-	// machine. Each switch passes on what it does not know, and the last one fails with ENOSYS.
+	// Each switch passes on what it does not know, and the last one fails with ENOSYS.
 	switch m := cmd.(type) {
 	case *command.OpenWrite:
 		return c.openWrite(m)

@@ -265,7 +265,9 @@ func (c *applier) mergeWrites(n *inode, w *writer, f *command.WriteReport) {
 
 	// The data has changed, so a holder that was revoked earlier must not flush its buffer over it.
 	c.revocations.Delete(revocation{ino: n.Ino})
-	c.markHasData(n, f.End)
+
+	// A writer that has truncated its own unreported data leaves an empty chunk, which must be collected too.
+	c.markHasData(n, max(f.End, 1))
 	c.setSize(n, max(n.Size, f.End))
 
 	// A count of 0 means that the writes have allocated nothing. The old count is then trusted only if it shows the

@@ -96,7 +96,7 @@ func (c *applier) putXattr(n *inode, name string, value []byte) {
 	}
 	c.chargeXattrBytes(n.UID, x.cost())
 
-	// Mounts create files synchronously in a directory with HasXattrs, since it may have a default ACL. The
+	// Mounts reserve no names in a directory with HasXattrs, since it may have a default ACL. The
 	// attributes in which staging records its copies must not slow down a job's root directory in that way. Any
 	// other inode needs the flag even for those, so that purgeInode frees them; the root is never purged.
 	n.HasXattrs = n.HasXattrs || n.Ino != posix.RootIno || !posix.IsSyncStateXattr(name)
@@ -213,8 +213,7 @@ func (s *State) ListXattr(at command.At, noFollow bool, cred *posix.Cred) ([]str
 	}
 	var names []string
 	t.scanXattrs(n.Ino, func(x xattr) bool {
-		unlisted := posix.IsSyncStateXattr(x.name) || posix.IsAttachmentXattr(x.name)
-		if (cred.UID == 0 || !posix.IsTrustedXattr(x.name)) && !unlisted {
+		if cred.ListsXattr(x.name) {
 			names = append(names, x.name)
 		}
 		return true
@@ -273,12 +272,20 @@ func (c *applier) applyACLXattr(n *inode, name string, value []byte) syscall.Err
 	return 0
 }
 
+// findACLFlag returns the inode flag that shows the presence of an attribute, or 0 if the attribute is no ACL.
+func findACLFlag(name string) uint8 {
+	switch name {
+	case posix.XattrACLAccess:
+		return hasACL
+	case posix.XattrACLDefault:
+		return hasDefaultACL
+	}
+	return 0
+}
+
 // setACL stores an ACL, or removes it if l is nil.
 func (c *applier) setACL(n *inode, name string, l posix.ACL) {
-	flag := uint8(hasACL)
-	if name == posix.XattrACLDefault {
-		flag = hasDefaultACL
-	}
+	flag := findACLFlag(name)
 	if l == nil {
 		c.dropXattr(n, name)
 		n.flags &^= flag

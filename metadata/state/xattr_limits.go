@@ -51,10 +51,11 @@ func (t *tables) setUID(n *inode, uid uint32) {
 	t.accountInode(n, 1)
 }
 
-// fitsOwner reports whether the caller may add bytes to the attributes of a user's inodes. Root always may.
+// fitsOwner reports whether the caller may add bytes to the attributes of a user's inodes. Root always may. So may
+// the operation of a batch, which a mount acknowledges only if the inode stays within its own allowance.
 func (c *applier) fitsOwner(uid uint32, bytes int64) bool {
 	allowance := ownerXattrBaseBytes + ownerXattrBytesPerInode*c.usage[uid].Files
-	return c.Cred.UID == 0 || c.xattrBytes[uid]+bytes <= allowance
+	return c.Cred.UID == 0 || c.op != nil || c.xattrBytes[uid]+bytes <= allowance
 }
 
 // checkXattrSpace returns ENOSPC or EDQUOT if setting an attribute would exceed a limit of n or of its owner.

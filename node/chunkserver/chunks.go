@@ -318,6 +318,9 @@ func (s *Server) punchChunk(ctx context.Context, r *wire.PunchChunkRequest) (*wi
 		if !exists {
 			return t.Skip(r.RequestID)
 		}
+		if r.Truncate {
+			return t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangeTruncate, 0, r.Off, nil)
+		}
 		return t.Mutate(ctx, &r.ChunkAddr, r.RequestID, wire.ChangePunch, r.Off, r.Len, nil)
 	})
 	if err != nil || reply.SeqFloor != 0 {

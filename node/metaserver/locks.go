@@ -40,8 +40,7 @@ func (l *leader) applyLock(ctx context.Context, e *command.Entry, want state.Ses
 		// A write of the former holder may still be in the network, and land on top of the next holder's data. So
 		// the state machine refuses the command with ErrDelegated until the targets reject such writes. A new fence
 		// can appear before the commit; hence the loop.
-		fences := func(s *state.State) []posix.Ino { return s.LockFences(want) }
-		if err := l.data.forListed(ctx, fences, l.data.deliverToken); err != nil {
+		if err := l.deliverLockFences(ctx, e); err != nil {
 			return nil, err
 		}
 
@@ -68,6 +67,12 @@ func (l *leader) applyLock(ctx context.Context, e *command.Entry, want state.Ses
 			return nil, res.Errno
 		}
 	}
+}
+
+// deliverLockFences shuts out the obsolete writes of the sessions that would give up a lock through e.
+func (l *leader) deliverLockFences(ctx context.Context, e *command.Entry) error {
+	fences := func(s *state.State) []posix.Ino { return s.LockFences(e.Session, e.Cmd) }
+	return l.data.forListed(ctx, fences, l.data.deliverToken)
 }
 
 // listLockDelegations returns the lock delegations that conflict with want.

@@ -31,18 +31,9 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 	case *command.Delegate:
 		return l.delegate(ctx, e, m)
 	case *command.ReportWrites:
-		// Only watches use these. Replicas of a release without watches could not decode them.
-		for i := 0; i < len(m.Files) && !l.watches.inUse.Load(); i++ {
-			m.Files[i].Grown = 0
-			m.Files[i].Overwrote = false
-		}
-
-		// These are needed before the first watch, and by a new leader that has not seen one yet.
-		for i := 0; i < len(m.Files) && l.cfg.Meta.Map().FeatureVersion < version.FeatureSnapshots; i++ {
-			m.Files[i].Unflushed = false
-			m.Files[i].Discarded = 0
-			m.Files[i].LostOps = false
-		}
+		l.trimReports(m.Files)
+	case *command.Batch:
+		l.trimReports(m.Reports)
 	case *command.Replace:
 		end, err := l.beginReplace(ctx, &e.Header, m)
 		if err != nil {
@@ -92,6 +83,22 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 		return nil, res.Errno
 	}
 	return reply, nil
+}
+
+// trimReports clears the fields of write reports that must not enter the log.
+func (l *leader) trimReports(reports []command.WriteReport) {
+	// Only watches use these. Replicas of a release without watches could not decode them.
+	for i := 0; i < len(reports) && !l.watches.inUse.Load(); i++ {
+		reports[i].Grown = 0
+		reports[i].Overwrote = false
+	}
+
+	// These are needed before the first watch, and by a new leader that has not seen one yet.
+	for i := 0; i < len(reports) && l.cfg.Meta.Map().FeatureVersion < version.FeatureSnapshots; i++ {
+		reports[i].Unflushed = false
+		reports[i].Discarded = 0
+		reports[i].LostOps = false
+	}
 }
 
 // finishMutation takes the steps that follow the successful commit of e. k is the kind of command that the client has

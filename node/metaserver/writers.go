@@ -49,6 +49,11 @@ func (l *leader) applyWithRecalls(ctx context.Context, e *command.Entry) (comman
 		if err := l.recallListed(ctx, blocking); err != nil {
 			return res, err
 		}
+
+		// A batch can contain unlocks; see applyLock.
+		if err := l.deliverLockFences(ctx, e); err != nil {
+			return res, err
+		}
 	}
 }
 

@@ -373,7 +373,8 @@ func (t *Target) reconcileIfDirtyLocked(ctx context.Context, at *wire.ChunkAddr,
 func (t *Target) Mutate(
 	ctx context.Context, at *wire.ChunkAddr, reqID chunkmeta.RequestID, kind wire.Change, off, n int64, body []byte,
 ) error {
-	mut := mutation{request: reqID, kind: kind, off: off, n: n, body: body, skippable: kind == wire.ChangePunch}
+	mut := mutation{request: reqID, kind: kind, off: off, n: n, body: body}
+	mut.skippable = kind == wire.ChangePunch || kind == wire.ChangeTruncate && reqID.Client != 0
 	return t.mutate(ctx, at, mut)
 }
 

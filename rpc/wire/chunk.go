@@ -246,6 +246,7 @@ type PunchChunkRequest struct {
 	RequestID chunkmeta.RequestID
 	Token     uint64 // fencing token: the generation of the write delegation
 	UnderLock bool   // the client holds a file lock, so the head needs its node lease
+	Truncate  bool   // the chunk ends at Off afterwards
 	Off, Len  int64
 }
 
@@ -254,7 +255,7 @@ func (m *PunchChunkRequest) Code(c *codec.Coder) {
 	m.ChunkAddr.Code(c)
 	m.RequestID.Code(c)
 	codec.Uint(c, &m.Token)
-	c.Bool(&m.UnderLock)
+	c.Bits(&m.UnderLock, &m.Truncate)
 	codec.Int(c, &m.Off)
 	codec.Int(c, &m.Len)
 }

@@ -7,7 +7,7 @@ import (
 )
 
 // Delegate requests an exclusive delegation of a directory. Other sessions that access it, or a file
-// whose only link is in it, wait until it is returned. Result.Layout is the layout for new files.
+// whose links are all in it, wait until it is returned. Result.Layout is the layout for new files.
 type Delegate struct {
 	Dir    posix.Ino
 	Shared bool // with other sessions: it covers only the names that the leader then reserves
@@ -36,12 +36,17 @@ type ReleaseInoRange struct{ First posix.Ino }
 // Batch applies, in order, operations that a mount has acknowledged under directory delegations. It
 // stops at the first failure and returns the number applied in Result.Applied. Result.Errno is set only
 // if the first one fails; EBUSY means that another client has since modified what it would change.
-type Batch struct{ Ops []Op }
+type Batch struct {
+	Ops []Op
+
+	// Reports are applied like a [ReportWrites] that follows, but only if all operations have succeeded.
+	// Result.Version is then theirs.
+	Reports []WriteReport
+}
 
 // Op is one operation of a [Batch].
 type Op struct {
-	// Cmd is an exclusive Create, a Mkdir, Symlink, Unlink or Rename of single names, a SetAttr of
-	// [AsyncAttrs] by inode number, or a ReturnDelegation. A new directory is delegated to the session.
+	// Cmd is one that [Op.MayBeQueued] accepts, or a ReturnDelegation. A new directory is delegated to the session.
 	Cmd    Command
 	Cred   posix.Cred
 	Time   posix.Time      // when it was acknowledged
@@ -51,18 +56,42 @@ type Op struct {
 	Source posix.Ino       // the inode that it renames, or 0
 }
 
-// AsyncAttrs are the bits of SetAttr.Mask that an [Op] may have.
-const AsyncAttrs = SetMode | SetUID | SetGID | SetAtime | SetMtime | SetAtimeNow | SetMtimeNow
+// MayBeQueued reports whether directory delegations can cover all that the command of o does. An inode must be given by
+// its number, since a path could lead to another one by the time of the commit.
+func (o *Op) MayBeQueued() bool {
+	switch m := o.Cmd.(type) {
+	case *Create:
+		// Opening an existing file needs a write delegation, and an O_TMPFILE file is in no directory.
+		return m.Exclusive && !m.Tmpfile && m.At.Path != ""
+	case *Mkdir, *Symlink, *Unlink, *Lock:
+		return true
+	case *Link:
+		return m.Old.Path == ""
+	case *Rename:
+		return m.Flags&RenameWhiteout == 0 // a whiteout is a new inode, for which the operation has no number
+	case *SetAttr:
+		return m.At.Path == "" && m.Mask&(SetKillPriv|SetLayout|CheckQuota) == 0 && !m.Handle
+	case *SetXattr:
+		return m.At.Path == "" && !posix.IsReservedXattr(m.Name)
+	case *RemoveXattr:
+		return m.At.Path == "" && !posix.IsReservedXattr(m.Name)
+	}
+	return false
+}
+
+// Creates reports whether o needs an inode number.
+func (o *Op) Creates() bool {
+	k := o.Cmd.Kind()
+	return k == KindCreate || k == KindMkdir || k == KindSymlink
+}
 
 // listChangedDirs returns the directories whose entries m changes. Its other operations fail instead of
 // waiting if another session has taken over the delegation.
 func (m *Batch) listChangedDirs() (dirs []At) {
 	for i := range m.Ops {
-		if op := &m.Ops[i]; op.Ino != 0 || op.Victim != 0 || op.Cmd.Kind() == KindRename {
-			for _, at := range Paths(op.Cmd) {
-				if len(dirs) == 0 || dirs[len(dirs)-1].Dir != at.Dir {
-					dirs = append(dirs, At{Dir: at.Dir})
-				}
+		for _, at := range Paths(m.Ops[i].Cmd) {
+			if at.Path != "" && (len(dirs) == 0 || dirs[len(dirs)-1].Dir != at.Dir) {
+				dirs = append(dirs, At{Dir: at.Dir})
 			}
 		}
 	}
@@ -91,7 +120,10 @@ func (*ReserveInos) Code(*codec.Coder) {}
 func (m *ReleaseInoRange) Code(c *codec.Coder) { codec.Uint(c, &m.First) }
 
 // Code implements [codec.Message].
-func (m *Batch) Code(c *codec.Coder) { codec.Messages(c, &m.Ops) }
+func (m *Batch) Code(c *codec.Coder) {
+	codec.Messages(c, &m.Ops)
+	codec.Messages(c, &m.Reports)
+}
 
 // Code implements [codec.Message].
 func (o *Op) Code(c *codec.Coder) {

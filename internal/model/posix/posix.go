@@ -97,8 +97,8 @@ type Attr struct {
 	Version                    uint64 // increases with each committed change; never 0
 	Generation                 uint64 // increases when the file shrinks, is fenced, or is written after a snapshot
 	DataVersion                uint64 // Version of the last committed change to a file's contents, or 0
-	// Parent is the directory that holds the only link of a non-directory. It is 0 if that is not known,
-	// as after a hard link.
+	// Parent is the directory that holds all links of a non-directory. It is 0 if that is not known, as after a hard
+	// link from another directory.
 	Parent Ino
 }
 

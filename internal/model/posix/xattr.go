@@ -98,6 +98,13 @@ func IsAttachmentXattr(name string) bool {
 	return name == XattrAttachment || name == XattrAttachmentKey
 }
 
+// IsReservedXattr reports whether only clients of the cluster may change an attribute. The users that allow_other
+// admits have no credential. They could otherwise attach a job's source or destination to a directory of their own,
+// and read its private files, or forge the records from which a later coordinator continues.
+func IsReservedXattr(name string) bool {
+	return IsAttachmentXattr(name) || IsSyncStateXattr(name)
+}
+
 // WritablePrefix precedes the ID in [XattrAttachment] if the source is imported into the directory instead.
 const WritablePrefix = "rw:"
 
@@ -115,3 +122,8 @@ func (a *Attr) IsAttachedReadOnly() bool { return a.Rdev == AttachedReadOnly && 
 
 // IsAttachedWritable reports whether a is the top of a writable attachment.
 func (a *Attr) IsAttachedWritable() bool { return a.Rdev == AttachedWritable && a.Mode.IsDir() }
+
+// ListsXattr reports whether listxattr(2) shows c an attribute of this name.
+func (c *Cred) ListsXattr(name string) bool {
+	return (c.UID == 0 || !IsTrustedXattr(name)) && !IsReservedXattr(name)
+}

@@ -70,6 +70,11 @@ func (s *callers) basicCred(h *fuse.InHeader) *posix.Cred {
 	return c
 }
 
+// asyncCaller returns basicCred, with a way to get the groups. It is valid until the response to the request.
+func (s *callers) asyncCaller(h *fuse.InHeader) volume.Caller {
+	return volume.Caller{Cred: s.basicCred(h), ReadGroups: func() []uint32 { return s.cred(h).Groups }}
+}
+
 // approve records in c that the kernel has permitted the request for an inode that it names by number. Mounts use
 // default_permissions, so the kernel sends only requests that have passed its own check.
 func (s *callers) approve(c *posix.Cred, node uint64) {

@@ -40,7 +40,7 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 
 	// With a delegation or reservation, the file is created locally and committed later.
 	if !f.syncMetadata {
-		h, lease = f.cfg.Volume.CreateAsync(ctx, f.callers.basicCred(&in.InHeader), entry, flags, mode, umask)
+		h, lease = f.cfg.Volume.CreateAsync(ctx, f.callers.asyncCaller(&in.InHeader), entry, flags, mode, umask)
 	}
 
 	// Otherwise the leader decides, for which it needs the caller's groups. Another client may have taken the name

@@ -314,10 +314,11 @@ func (f *FS) mutate(cancel <-chan struct{}, h *fuse.InHeader, m mutation, out *f
 	}
 
 	// Under a delegation, the command is queued and needs no round trip. In all other cases the leader decides.
-	e, ok := f.tryAsync(ctx, h, m)
-	if !ok {
-		var err error
+	e, err := f.tryAsync(ctx, h, m)
+	if err == volume.ErrMustCommit {
 		e.Attr, err = f.commit(ctx, h, m)
+	}
+	if err != nil {
 		if volume.IsErrno(err, command.ErrModified) { // see findExpectedDir
 			f.retries.begin(h, "")
 			return fuse.Status(syscall.ESTALE)
@@ -325,10 +326,8 @@ func (f *FS) mutate(cancel <-chan struct{}, h *fuse.InHeader, m mutation, out *f
 		if m.name != "" && (f.isDeleted(ctx, err, h.NodeId) || m.other != 0 && f.isDeleted(ctx, err, m.other)) {
 			return fuse.ENOENT
 		}
-		if err != nil {
-			f.retries.record(h, err)
-			return f.toStatus(m.cmd.Kind().String(), h.NodeId, err)
-		}
+		f.retries.record(h, err)
+		return f.toStatus(m.cmd.Kind().String(), h.NodeId, err)
 	}
 
 	// The kernel applies these attributes unconditionally. For a link to a file with cached readers, they must
@@ -340,20 +339,18 @@ func (f *FS) mutate(cancel <-chan struct{}, h *fuse.InHeader, m mutation, out *f
 }
 
 // tryAsync executes a command without waiting for its commit, if directory delegations allow that.
-func (f *FS) tryAsync(ctx context.Context, h *fuse.InHeader, m mutation) (volume.Entry, bool) {
+// Otherwise it returns [volume.ErrMustCommit].
+func (f *FS) tryAsync(ctx context.Context, h *fuse.InHeader, m mutation) (volume.Entry, error) {
 	if f.syncMetadata {
-		return volume.Entry{}, false
+		return volume.Entry{}, volume.ErrMustCommit
 	}
-	cred := f.callers.basicCred(h)
-	switch m.cmd.(type) {
-	case *command.Mkdir, *command.Symlink, *command.Unlink, *command.SetAttr:
-	case *command.Rename:
-		// The kernel has checked both directories, but basicCred covers only the old one.
-		f.callers.approve(cred, m.other)
-	default:
-		return volume.Entry{}, false
+
+	// The kernel has checked both directories of a rename, but the credentials cover only the old one.
+	by := f.callers.asyncCaller(h)
+	if m.cmd.Kind() == command.KindRename {
+		f.callers.approve(by.Cred, m.other)
 	}
-	return f.cfg.Volume.MutateAsync(ctx, cred, m.cmd)
+	return f.cfg.Volume.MutateAsync(ctx, by, m.cmd)
 }
 
 // commit executes a command on the leader.
@@ -631,10 +628,10 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.A
 		}
 	}
 
-	// A chmod or utimes can be queued under a delegation. A truncation cannot, since it changes the chunks too.
+	// A chmod or utimes can be queued under a delegation. For a truncation, the handle decides that.
 	if in.Valid&fuse.FATTR_SIZE == 0 && c.Mask != 0 {
-		if e, ok := f.tryAsync(ctx, &in.InHeader, mutation{cmd: c}); ok {
-			return e.Attr, nil
+		if e, err := f.tryAsync(ctx, &in.InHeader, mutation{cmd: c}); err != volume.ErrMustCommit {
+			return e.Attr, err
 		}
 	}
 
@@ -667,6 +664,9 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.A
 
 	// A plain truncation has nothing more to change, but the response needs the new attributes.
 	if c.Mask == 0 {
+		if e, ok := f.cfg.Volume.CachedEntry(c.At); ok {
+			return e.Attr, nil
+		}
 		return f.cfg.Volume.Getattr(ctx, f.ino(in.NodeId))
 	}
 

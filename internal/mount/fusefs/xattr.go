@@ -1,6 +1,8 @@
 package fusefs
 
 import (
+	"bytes"
+
 	"github.com/hanwen/go-fuse/v2/fuse"
 
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -33,12 +35,10 @@ func (f *FS) GetXAttr(
 
 	// The kernel asks for security.capability and ACLs by itself, during writes and permission checks. The cache
 	// spares those an RPC, even if the attribute is missing.
-	//
-	// CachedXattr takes an empty name for a request to list the attributes, so its result is then no value.
 	value, errno, ok := f.cfg.Volume.CachedXattr(f.callers.basicCred(h), f.ino(h.NodeId), name)
 	if ok && errno != 0 {
 		return 0, fuse.Status(errno)
-	} else if ok && name != "" {
+	} else if ok {
 		return copyXattr(dest, value)
 	}
 
@@ -61,9 +61,8 @@ func (f *FS) GetXAttr(
 func (f *FS) ListXAttr(cancel <-chan struct{}, h *fuse.InHeader, dest []byte) (_ uint32, status fuse.Status) {
 	defer f.cfg.Profile.Begin(ioprofile.OpXattr, h.NodeId).End(&status)
 
-	// The cache can answer only if the inode has no attributes at all.
-	if _, _, empty := f.cfg.Volume.CachedXattr(f.callers.basicCred(h), f.ino(h.NodeId), ""); empty {
-		return 0, fuse.OK
+	if names, ok := f.cfg.Volume.CachedXattrNames(f.callers.basicCred(h), f.ino(h.NodeId)); ok {
+		return copyXattrNames(dest, names)
 	}
 	ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
 	defer done()
@@ -73,8 +72,12 @@ func (f *FS) ListXAttr(cancel <-chan struct{}, h *fuse.InHeader, dest []byte) (_
 		f.retries.record(h, err)
 		return 0, f.toStatus("listxattr", h.NodeId, err)
 	}
+	return copyXattrNames(dest, r.Names)
+}
+
+func copyXattrNames(dest []byte, names []string) (uint32, fuse.Status) {
 	var list []byte
-	for _, n := range r.Names {
+	for _, n := range names {
 		list = append(append(list, n...), 0)
 	}
 	return copyXattr(dest, list)
@@ -88,25 +91,21 @@ func copyXattr(dest, value []byte) (uint32, fuse.Status) {
 	return uint32(copy(dest, value)), fuse.OK
 }
 
-// isReservedXattr reports whether only clients of the cluster may change an attribute. The users that allow_other
-// admits have no credential. They could otherwise attach a job's source or destination to a directory of their own,
-// and read its private files, or forge the records from which a later coordinator continues.
-func isReservedXattr(name string) bool {
-	return posix.IsAttachmentXattr(name) || posix.IsSyncStateXattr(name)
-}
-
 // SetXAttr implements fuse.RawFileSystem.
 func (f *FS) SetXAttr(cancel <-chan struct{}, in *fuse.SetXAttrIn, name string, value []byte) fuse.Status {
-	if isReservedXattr(name) {
+	if posix.IsReservedXattr(name) {
 		return fuse.EPERM
 	}
+
+	// The command may be queued, and so outlive the buffer of the request.
+	value = bytes.Clone(value)
 	c := &command.SetXattr{At: f.at(in.NodeId, ""), NoFollow: true, Name: name, Value: value, Flags: in.Flags}
 	return f.changeXattr(cancel, &in.InHeader, name, c)
 }
 
 // RemoveXAttr implements fuse.RawFileSystem.
 func (f *FS) RemoveXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	if isReservedXattr(name) {
+	if posix.IsReservedXattr(name) {
 		return fuse.EPERM
 	}
 	if name == posix.XattrCapability && !f.callers.isSquashed(h) {

@@ -204,6 +204,18 @@ func (m *Mutation) Punch(ctx context.Context, off, end int64) (reached int64, er
 	return reached, err
 }
 
+// EmptyFirstChunk truncates the file's first chunk, which holds size bytes, to a length of 0.
+func (m *Mutation) EmptyFirstChunk(ctx context.Context, size int64) error {
+	f := m.File
+	defer f.markDirty(0)
+	send := func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
+		return rpc.Call(ctx, f.c.cluster.RPC, c.addr, wire.PunchChunk, &wire.PunchChunkRequest{
+			ChunkAddr: c.at, RequestID: c.id, Token: m.Token, UnderLock: m.Guard.IsUnderLock(), Len: size, Truncate: true,
+		})
+	}
+	return m.apply(ctx, f, 0, []command.Range{{End: size}}, send)
+}
+
 // Copy lets the nodes copy the n bytes at offset off of from to offset at, and returns the length of the prefix
 // copied. It returns [wire.ErrSourceChanged] if from has a newer generation.
 func (m *Mutation) Copy(ctx context.Context, from Source, off int64, n int, at int64) (int, error) {

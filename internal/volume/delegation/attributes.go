@@ -22,6 +22,7 @@ type attributes struct {
 	committed int64 // the highest size that the leader has granted or has been told
 	size      int64 // the greater of these two
 	buffered  int64 // end of the highest write that was buffered or resumed under grant.Since, or 0 after a discard
+	reported  int64 // the highest end in any report, even one that is still in flight
 	blocks    blockCounter
 
 	mtime        posix.Time // of the last write; 0 if there is none, or the mtime has been set since
@@ -40,6 +41,7 @@ func (d *Delegation) EOF() int64 { return max(d.attrs.size, d.attrs.buffered) }
 func (a *attributes) startGeneration() {
 	a.end = 0
 	a.committed = 0
+	a.reported = 0
 	a.size = 0
 	a.mtime = 0
 	a.unreported = false
@@ -150,13 +152,44 @@ func (d *Delegation) SetMtime(a *posix.Attr) {
 // of the clock.
 func (d *Delegation) NextChangeTime(now posix.Time) posix.Time { return max(now, d.attrs.mtime+1) }
 
-// QueueSetAttr is like SetMtime for a change at time t that is queued ahead of the next report, and so has no version
-// yet.
-func (d *Delegation) QueueSetAttr(c *command.SetAttr, t posix.Time) {
-	d.attrs.ctime = max(d.attrs.ctime, t)
-	if c.Mask&(command.SetMtime|command.SetMtimeNow) != 0 {
-		d.attrs.mtime = 0
+// QueueChange is like SetMtime for a change at time t that is queued ahead of the next report, and so has no version
+// yet. It must not shrink the file.
+func (d *Delegation) QueueChange(cmd command.Command, t posix.Time) {
+	a := &d.attrs
+	a.ctime = max(a.ctime, t)
+	set, ok := cmd.(*command.SetAttr)
+	if !ok {
+		return
 	}
+	if set.Mask&(command.SetMtime|command.SetMtimeNow|command.SetSize) != 0 {
+		a.mtime = 0
+	}
+	if set.Mask&command.SetSize != 0 {
+		a.committed = max(a.committed, set.Size)
+		a.size = max(a.size, set.Size)
+	}
+}
+
+// IsExclusive reports whether an exclusive grant is in phase Held, so that [Delegation.EOF] is the file's size.
+func (d *Delegation) IsExclusive() bool { return d.Phase() == Held && d.grant.Exclusive }
+
+// MayEmpty reports whether the session can truncate the file to 0 bytes without the leader. The leader must take the
+// file for empty, so that no other client can know of its data. And one request must suffice, so that size recovery
+// finds either all of the data or none.
+func (d *Delegation) MayEmpty() bool {
+	unknownToLeader := d.attrs.committed == 0 && d.attrs.reported == 0
+	return d.IsExclusive() && unknownToLeader && d.EOF() <= int64(d.cfg.Layout.ChunkBytes)
+}
+
+// Empty takes back all writes, which [Delegation.MayEmpty] must permit. It must be called within the only mutation, and
+// with an empty buffer. The mutation must then truncate the first chunk and call Record, or else end as [Uncertain] or
+// [Fenced].
+func (d *Delegation) Empty() {
+	d.attrs.end = 0
+	d.attrs.size = 0
+	d.attrs.buffered = 0
+	d.attrs.blocks = newBlockCounter(d.cfg.Layout, d.grant)
+	d.unsynced.reset()
 }
 
 const (

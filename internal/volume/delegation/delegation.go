@@ -188,6 +188,15 @@ func (d *Delegation) Retain() bool {
 	return true
 }
 
+// Borrow is like Retain, but also succeeds if the last close is in no report yet. TakeReport then holds that back.
+func (d *Delegation) Borrow() bool {
+	if d.users == 0 && d.closes == 0 {
+		return false
+	}
+	d.users++
+	return true
+}
+
 // Release undoes Retain.
 func (d *Delegation) Release() Actions {
 	d.users--
@@ -200,7 +209,7 @@ func (d *Delegation) Release() Actions {
 	return actions | d.reportClose()
 }
 
-// CloseBorrowed undoes a Retain that has stood in for an open. Like any close, it commits the writes so far, even if
+// CloseBorrowed undoes a Borrow, which has stood in for an open. Like any close, it commits the writes so far, even if
 // the file stays open. That is not urgent: the grant stays, so other clients must ask for the size in any case.
 func (d *Delegation) CloseBorrowed() Actions {
 	actions := d.Release()

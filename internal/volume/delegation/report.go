@@ -17,6 +17,7 @@ func (d *Delegation) TakeReport() command.WriteReport {
 		r.Mtime = a.mtime
 		r.Version = a.writeVersion
 		a.unreported = false
+		a.reported = max(a.reported, a.end)
 	}
 
 	// The leader drops the delegation with the last handle that it knows of. If the file has no users, the grant must

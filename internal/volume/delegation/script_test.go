@@ -262,7 +262,7 @@ func (s *script) run(words []string) []string {
 	case "set-mtime":
 		d.SetMtime(s.parseAttr())
 	case "queue-set-mtime":
-		d.QueueSetAttr(&command.SetAttr{Mask: command.SetMtime}, d.NextChangeTime(posix.TimeOf(s.now)))
+		d.QueueChange(&command.SetAttr{Mask: command.SetMtime}, d.NextChangeTime(posix.TimeOf(s.now)))
 	case "predict-close?": // VERSION
 		s.print("%t", d.PredictClose(s.parseAttr(), uint64(s.arg(1))))
 	case "sole-writer?":

@@ -98,9 +98,14 @@ func (t *Table) listHeld(d *delegation) (all []command.Lock) {
 
 // permits reports whether d proves that l conflicts with no lock of any client. t.mu must be held.
 func (t *Table) permits(d *delegation, s *session.Session, l command.Lock) bool {
-	// Without a lease the session may have expired, and another client may have the lock. An invalid range is left
-	// to the leader, so that errors come from one place.
-	if d.usableIn != s || !s.HasLease() || l.Type > d.kind || l.Start < 0 || l.End < l.Start {
+	// Without a lease the session may have expired, and another client may have the lock.
+	return d.usableIn == s && s.HasLease() && l.Type <= d.kind && t.isFreeLocally(d, l)
+}
+
+// isFreeLocally reports whether the table could grant l if no other client had locks on the file. t.mu must be held.
+func (t *Table) isFreeLocally(d *delegation, l command.Lock) bool {
+	// An invalid range is left to the leader, so that errors come from one place.
+	if l.Start < 0 || l.End < l.Start {
 		return false
 	}
 	held := t.listHeld(d)
@@ -194,7 +199,7 @@ func (t *Table) apply(h File, o *lockOwner, r *lockRequest) {
 	remote := func() error {
 		// This needs no backoff. Each repetition has waited either for a new session, or for the leader to recall
 		// another mount's delegation.
-		for !t.trySend(h, o, r) {
+		for !t.trySend(d, h, o, r) {
 		}
 		return nil
 	}
@@ -257,6 +262,13 @@ func (t *Table) tryGrant(d *delegation, o *lockOwner, r *lockRequest) bool {
 func (t *Table) Query(ctx context.Context, s *session.Session, l command.Lock, ask func() error) error {
 	d, leave := t.enter(l)
 	defer leave()
+	t.mu.Lock()
+	isFree := s.Cache.IsPrivate(l.Ino) && t.isFreeLocally(d, l)
+	t.mu.Unlock()
+	if isFree {
+		return nil
+	}
+
 	waitCtx, cancel := context.WithTimeout(ctx, t.env.Cluster.Timeout)
 	defer cancel()
 	err := t.dispatch(waitCtx, d, func() bool {

@@ -13,8 +13,8 @@
 //   - Before a command is sent, its session is recorded with the owner or delegation. So the next session knows every
 //     place where the leader may have a lock.
 //   - Before a lock can pass on, buffered writes are flushed, queued mutations committed and failed writes fenced.
-//   - Each held lock is recorded at the leader, covered by a delegation that is, or marked as lost. Those who may rely
-//     on a lost lock get [ErrLost] until it is released.
+//   - Each held lock is recorded at the leader, queued, covered by a delegation that is recorded, or marked as lost.
+//     Those who may rely on a lost lock get [ErrLost] until it is released.
 //
 // # Outline
 //
@@ -22,6 +22,7 @@
 // obtains a delegation, and grants plain successes by itself. For anything else, and on a recall, it sends the held
 // locks to the leader and returns the delegation (delegation.go). After an expiry, [Table.StartReclaim] moves locks and
 // delegations to the new session, and marks as lost those that another client has taken meanwhile (lost.go).
+// The locks of a file that no other client knows yet are granted at once, and queued like its create (queued.go).
 // Before the leader reports a lock to another program, [Table.Recall] finds out whether its file is closed (closed.go).
 // Under a delegation, mapped pages are written back before its return instead of before each unlock (stores.go).
 //

@@ -52,6 +52,11 @@ func (t *Table) StartReclaim(s *session.Session) {
 	t.mu.Lock()
 	for ino, owners := range t.files {
 		for id, o := range owners {
+			// The leader may lack a queued lock. Reclaiming the owner's earlier ranges would hide that.
+			if o.queued.IsQueued() {
+				o.queued = session.Pending{}
+				t.markLost(s, ino, o)
+			}
 			if len(o.sessions) > 0 {
 				earlier := slices.Clone(o.sessions)
 				claims[o] = &command.ReclaimLocks{Ino: ino, Flock: id.flock, Owner: id.id, Sessions: earlier}
@@ -59,6 +64,7 @@ func (t *Table) StartReclaim(s *session.Session) {
 			}
 		}
 	}
+	t.lastQueued.Store(nil)
 	delegated := map[*delegation]*command.ReclaimLocks{}
 	for _, d := range t.delegations {
 		if len(d.sessions) > 0 {
@@ -178,6 +184,9 @@ func (t *Table) AwaitReclaim(ctx context.Context, s *session.Session) error {
 // expired and is fenced.
 func (t *Table) Check(ctx context.Context, s *session.Session, h File) error {
 	if err := t.AwaitReclaim(ctx, s); err != nil {
+		return err
+	}
+	if err := t.confirmForWrite(ctx, s, h); err != nil {
 		return err
 	}
 

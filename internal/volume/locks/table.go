@@ -31,6 +31,8 @@ type Table struct {
 	deferred     atomic.Int64  // number of delegations with hasStores set; written under mu
 	lostIn       atomic.Uint64 // latest session that could not reclaim a lock; written under mu
 
+	lastQueued atomic.Pointer[session.Pending] // the latest lockOwner.queued, or nil
+
 	mu          sync.Mutex
 	files       map[posix.Ino]map[ownerID]*lockOwner
 	delegations map[lockedFile]*delegation // of the files with recent requests
@@ -82,6 +84,8 @@ type lockOwner struct {
 	sessions []uint64 // those in which the leader may have recorded its locks
 	since    uint64   // metadata version at which it acquired the first of the held ranges
 	lost     bool     // the held ranges could not be reclaimed
+
+	queued session.Pending // its latest queued lock; see tryQueue
 }
 
 type lockRange struct {
@@ -185,7 +189,7 @@ func (t *Table) submitLocked(h File, l command.Lock) *lockRequest {
 
 // trySend applies r in the current session and reports whether that has completed it. Lock commands
 // are idempotent, so one whose outcome is unknown can be repeated in the next session.
-func (t *Table) trySend(h File, o *lockOwner, r *lockRequest) bool {
+func (t *Table) trySend(d *delegation, h File, o *lockOwner, r *lockRequest) bool {
 	s, err := t.awaitSession()
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -199,7 +203,11 @@ func (t *Table) trySend(h File, o *lockOwner, r *lockRequest) bool {
 		// Granting the lock again would hide that another client has held it in between. The owner must unlock
 		// first. That matches no case here and completes locally, since the leader has nothing to release.
 		r.err = ErrLost
+	case !o.lost && t.tryQueue(s, d, o, r):
 	case !o.lost:
+		// While this request is in flight or waits at the leader, the table does not know all locks of the file.
+		s.Cache.EndPrivacy(r.Ino)
+
 		// The session is recorded first, so that the next one reclaims the lock if the reply is lost.
 		o.addSession(s)
 		t.mu.Unlock()

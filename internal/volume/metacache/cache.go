@@ -10,6 +10,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -48,6 +49,9 @@ type Cache struct {
 	credit      lookupCredit
 	unsealed    unsealed
 	ahead       lookahead
+
+	partial       *state.Partial // reused by each call of Apply
+	newestVersion uint64         // see NewestVersion
 
 	// A response is stored only if what it describes has not changed since its request began. clock counts the
 	// changes, and each of the other fields holds its value at the last event of one kind.
@@ -93,6 +97,9 @@ type node struct {
 	xattrs    map[string][]byte // a nil value means that it is not set
 	dir       *directory        // nil unless it is a directory
 
+	allXattrs    bool        // a name that is not in xattrs is not set
+	privateUnder *delegation // see isPrivate
+
 	index  int32         // in its directory's sorted entries, unless those have changed
 	readAt time.Duration // see [Cache.RecordRead]
 }
@@ -105,7 +112,7 @@ func (n *node) isContended() bool { return n != nil && n.contended }
 func New(memory int64) *Cache {
 	inodes := int(min(max(resources.Divide(memory).MetadataCache/bytesPerInode, minInodeLimit), maxInodeLimit))
 	return &Cache{
-		maxInodes: inodes, maxNames: namesPerInode * inodes,
+		maxInodes: inodes, maxNames: namesPerInode * inodes, partial: state.NewPartial(),
 		start: time.Now(), lag: maxLag, unsealed: unsealed{names: map[command.At]bool{}, created: map[posix.Ino]bool{}},
 		nodes: map[posix.Ino]*node{}, delegations: map[posix.Ino]*delegation{}, removals: map[posix.Ino]int{},
 	}
@@ -393,6 +400,7 @@ func (c *Cache) drop(ino posix.Ino, name string, take wire.Caps) {
 	if take.Has(wire.CapAuth) {
 		n.hasMode = false
 		n.xattrs = nil
+		n.allXattrs = false
 	}
 
 	// A file's node is useless without its mode. A directory's stays, because its entries are under other

@@ -63,6 +63,18 @@ func (l *leader) list(dir posix.Ino, after string) {
 
 var names = []string{"a", "b", "c"}
 
+var xattrNames = []string{"user.x", posix.XattrACLAccess, posix.XattrACLDefault, posix.XattrCapability}
+
+// testACL is u::rwx,u:1:rwx,g::r-x,m::rwx,o::--- in the format of the extended attribute.
+var testACL = []byte{
+	2, 0, 0, 0,
+	0x01, 0, 7, 0, 255, 255, 255, 255,
+	0x02, 0, 7, 0, 1, 0, 0, 0,
+	0x04, 0, 5, 0, 255, 255, 255, 255,
+	0x10, 0, 7, 0, 255, 255, 255, 255,
+	0x20, 0, 0, 0, 255, 255, 255, 255,
+}
+
 func (l *leader) drawCommand(t *rapid.T) command.Command {
 	ino := func() posix.Ino { return rapid.SampledFrom(l.inos).Draw(t, "ino") }
 	at := func() command.At {
@@ -74,19 +86,27 @@ func (l *leader) drawCommand(t *rapid.T) command.Command {
 		return at
 	}
 	mode := rapid.SampledFrom([]posix.Mode{0o777, 0o700, 0o1777, 0o2775, 0o500}).Draw(t, "mode")
-	switch rapid.IntRange(0, 6).Draw(t, "kind") {
+	switch rapid.IntRange(0, 11).Draw(t, "kind") {
 	case 0:
 		return &command.Create{At: at(), Mode: syscall.S_IFREG | mode, Umask: 0o22, Exclusive: true, Write: true}
-	case 1:
+	case 1, 6:
 		return &command.Mkdir{At: at(), Mode: mode, Umask: 0o2}
 	case 2:
 		return &command.Symlink{At: at(), Target: "target"}
 	case 3:
 		return &command.Unlink{At: at(), Dir: rapid.Bool().Draw(t, "dir")}
-	case 4:
+	case 4, 7:
 		return &command.Rename{Old: at(), New: at(), Flags: rapid.Uint32Range(0, 2).Draw(t, "flags")}
 	case 5:
 		return &command.Link{Old: command.At{Dir: ino()}, New: at()}
+	case 8:
+		return &command.Create{At: at(), Mode: syscall.S_IFIFO | mode, Exclusive: true}
+	case 9:
+		name := rapid.SampledFrom(xattrNames).Draw(t, "xattr")
+		flags := rapid.Uint32Range(0, 2).Draw(t, "flags")
+		return &command.SetXattr{At: command.At{Dir: ino()}, Name: name, Value: testACL, Flags: flags}
+	case 10:
+		return &command.RemoveXattr{At: command.At{Dir: ino()}, Name: rapid.SampledFrom(xattrNames).Draw(t, "xattr")}
 	}
 	mask := rapid.Uint32Range(0, 255).Draw(t, "mask") &^ command.SetSize
 	return &command.SetAttr{
@@ -99,6 +119,7 @@ func (l *leader) mutate(t *rapid.T) (predicted bool) {
 	op := command.Op{
 		Cmd: l.drawCommand(t), Cred: posix.Cred{UID: rapid.Uint32Range(0, 1).Draw(t, "uid")}, Time: 1, Ino: l.nextIno,
 	}
+	var errno syscall.Errno
 	for {
 		r := l.cache.Apply(&op, func(l placement.Layout) placement.Layout { return l })
 		if r.Touched != nil {
@@ -110,6 +131,16 @@ func (l *leader) mutate(t *rapid.T) (predicted bool) {
 			}
 			return true
 		}
+		if r.Groups {
+			op.Cred.Groups = []uint32{1}
+			continue
+		}
+		if r.Xattr != "" {
+			value, _ := l.GetXattr(r.Unknown, true, &posix.Cred{}, r.Xattr)
+			l.cache.PutXattr(l.cache.Begin(), r.Unknown.Dir, r.Xattr, value)
+			continue
+		}
+		errno = r.Errno
 		if r.Missing.Dir == 0 {
 			break
 		}
@@ -126,7 +157,10 @@ func (l *leader) mutate(t *rapid.T) (predicted bool) {
 			t.Fatalf("delegation of %d not accepted", r.Missing.Dir)
 		}
 	}
-	l.Apply(1, &command.Entry{Header: command.Header{Session: l.session, Cred: op.Cred}, Cmd: op.Cmd})
+	res := l.Apply(1, &command.Entry{Header: command.Header{Session: l.session, Cred: op.Cred}, Cmd: op.Cmd})
+	if errno != 0 && res.Errno != errno {
+		t.Fatalf("%#v fails with %v in the cache, and with %v at the leader", op.Cmd, errno, res.Errno)
+	}
 	for _, m := range l.Modifications() {
 		if m.Returned {
 			l.cache.EndDelegation(m.Ino)
@@ -162,6 +196,12 @@ func (l *leader) check(t *rapid.T) {
 			if ok && (got.Attr != want.Attr || got.Link != "" && got.Link != want.Link ||
 				got.Attr.Mode.IsRegular() && got.Layout != want.Layout) {
 				t.Fatalf("inode %d, entry %q:\n got %+v\nwant %+v", ino, name, got, want)
+			}
+		}
+		for _, name := range xattrNames {
+			want, _ := l.GetXattr(command.At{Dir: ino}, true, &posix.Cred{}, name)
+			if _, got, ok := l.cache.Xattr(ino, name); ok && !slices.Equal(got, want) {
+				t.Fatalf("inode %d, %s = %v, want %v", ino, name, got, want)
 			}
 		}
 		want, _ := l.ReadDir(ino, &posix.Cred{}, "", 0, false)

@@ -1,7 +1,6 @@
 package metacache
 
 import (
-	"syscall"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -57,6 +56,7 @@ func (c *Cache) AddDelegation(t Ticket, res *command.Result) bool {
 	if !n.hasMode {
 		n.modeAt = now
 	}
+	c.newestVersion = max(c.newestVersion, res.Attr.Version)
 	n.Attr = res.Attr
 	n.hasAttr = true
 	n.hasMode = true
@@ -154,84 +154,4 @@ func (c *Cache) RecordRmdir(dir posix.Ino) (next []posix.Ino) {
 	}
 	d.subdirs = d.subdirs[count:]
 	return next
-}
-
-// Outcome is the result of [Cache.Apply].
-type Outcome struct {
-	Inode                 // that the operation has created or modified
-	TTL      TTLs         // of a new inode
-	Touched  []posix.Ino  // all inodes that it has changed; nil if it was not applied
-	Reserved []command.At // the names that it has changed under shares; Touched may lack their directories
-
-	// One of these is set if another attempt may succeed.
-	Missing command.At // a directory that must be delegated, with the name, if any, whose reservation would do too
-	Unknown command.At // an inode or entry that must be looked up
-}
-
-// Apply performs op on the cache, if it is certain to succeed on the leader with the same result. The
-// caller must then commit it, after all earlier ones. Apply raises op.Time above the times that it
-// replaces, and sets the layout of a new file to what place makes of the directory's.
-func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Layout) Outcome {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-
-	// Eviction comes first, so that no node disappears under the prediction. Each case makes all its checks before
-	// it changes anything. One that declines leaves Touched nil, and the caller sends the command to the leader,
-	// which is also the only source of errors.
-	p := &prediction{Cache: c, op: op, now: c.now()}
-	c.evictIfFull()
-	p.claim()
-	switch m := op.Cmd.(type) {
-	case *command.Create:
-		// The layout is chosen here and put into the command, because data is written before the create is
-		// committed.
-		var l placement.Layout
-		if d := c.delegations[m.At.Dir]; d != nil {
-			// The leader expects the chunks of pending creates only in the directory's pool. It may take
-			// another one for empty, and replace its chains without copying.
-			l = place(d.layout)
-			if l.Replicas != d.layout.Replicas {
-				break
-			}
-		}
-
-		// The caller sets up a writer for each predicted create, which fits only a regular file that is opened for
-		// writing. Whether setid bits are kept depends on the caller's groups, and is left to the leader.
-		if m.Mode.IsRegular() && m.Mode&setidBits == 0 && m.Write && p.create(m.At, m.Mode&^(m.Umask&0o777)) {
-			m.Layout = l
-			p.subject.Layout = l
-			p.subject.Attr.Writing = true
-		}
-	case *command.Mkdir:
-		// The leader delegates a directory that a batch creates, and it is known to be empty. So a whole tree can
-		// be built without an RPC, while there is room for the delegations. As in mkdir(2), the requested setid
-		// bits are ignored, and the sticky bit is kept.
-		if len(c.delegations) < MaxDelegations && p.create(m.At, syscall.S_IFDIR|m.Mode&0o1777&^(m.Umask&0o777)) {
-			c.delegations[op.Ino] = &delegation{layout: c.delegations[m.At.Dir].layout, lastUsed: p.now}
-			p.subject.dir.complete = true
-			p.subject.dir.parent = m.At.Dir
-			p.subject.dir.changed = p.now
-		}
-	case *command.Symlink:
-		// The leader would refuse an empty or overlong target.
-		if m.Target != "" && len(m.Target) < posix.PathMax && p.create(m.At, syscall.S_IFLNK|0o777) {
-			p.subject.Link = m.Target
-			p.subject.Attr.Size = int64(len(m.Target))
-		}
-	case *command.Unlink:
-		p.unlink(m)
-	case *command.Rename:
-		p.rename(m)
-	case *command.SetAttr:
-		p.setAttr(m)
-	}
-
-	if p.Touched != nil && p.shared != nil {
-		p.recordShared()
-	}
-	if p.subject != nil {
-		p.Inode = p.subject.Inode
-		p.TTL.Attr = c.lend(p.subject, p.now)
-	}
-	return p.Outcome
 }

@@ -129,7 +129,7 @@ func (c *Cache) MayAddShare(dir posix.Ino) bool {
 	defer c.mu.Unlock()
 	n := c.findMode(dir, c.now())
 
-	// Extended attributes may include a default ACL, under which no create can be predicted.
+	// Extended attributes may include ACLs. AddShare could not tell whether the cached ones are current.
 	usable := n != nil && n.dir != nil && !n.Attr.HasXattrs
 	return usable && c.delegations[dir] == nil && len(c.delegations) < MaxDelegations
 }
@@ -277,10 +277,10 @@ func (c *Cache) release(at command.At) {
 func ListReservable(cmd command.Command) []command.At {
 	ok := false
 	switch m := cmd.(type) {
-	case *command.Create:
-		ok = m.Mode&setidBits == 0
-	case *command.Mkdir, *command.Symlink, *command.Rename:
+	case *command.Create, *command.Mkdir, *command.Symlink:
 		ok = true
+	case *command.Rename:
+		ok = m.Flags&^command.RenameNoReplace == 0
 	case *command.Unlink:
 		ok = !m.Dir
 	}
@@ -311,21 +311,23 @@ func (c *Cache) Seal() {
 }
 
 // claim prepares to apply the operation under shares, as far as those permit it.
-func (p *prediction) claim() {
+func (t *transaction) claim() {
 	// A share covers names and not inodes, so others may change or cache any committed file. Attributes can be
 	// predicted only for a file whose create will be in the same command, which no other client can have seen.
-	if m, ok := p.op.Cmd.(*command.SetAttr); ok {
-		if n := p.nodes[m.At.Dir]; n != nil && p.unsealed.created[m.At.Dir] && p.findShare(n.scope) != nil {
-			p.shared = []posix.Ino{n.scope}
+	switch t.op.Cmd.(type) {
+	case *command.SetAttr, *command.SetXattr, *command.RemoveXattr:
+		ino := command.Paths(t.op.Cmd)[0].Dir
+		if n := t.nodes[ino]; n != nil && t.unsealed.created[ino] && t.findShare(n.scope) != nil {
+			t.shared = []posix.Ino{n.scope}
 		}
 		return
 	}
 
 	// A name that is left out needs an exclusive delegation of its directory.
-	names := ListReservable(p.op.Cmd)
+	names := ListReservable(t.op.Cmd)
 	for _, at := range names {
-		e, reserved := p.findReserved(at)
-		dir := p.findMode(at.Dir, p.now)
+		e, reserved := t.findReserved(at)
+		dir := t.findMode(at.Dir, t.now)
 		switch {
 		case !reserved || dir == nil:
 			continue
@@ -333,43 +335,43 @@ func (p *prediction) claim() {
 		case !e.named && len(names) > 1:
 			// A rename would cache the new name without CapName on the file, so its removal would not be revoked.
 			continue
-		case dir.Attr.Mode&syscall.S_ISVTX != 0 && !p.op.Cred.Owns(&dir.Attr) && !p.unsealed.created[e.ino]:
+		case dir.Attr.Mode&syscall.S_ISVTX != 0 && !t.op.Cred.Owns(&dir.Attr) && !t.unsealed.created[e.ino]:
 			// In a sticky directory the permission depends on the file's owner, which others can change before the
 			// commit.
 			continue
 		}
-		p.shared = append(p.shared, at.Dir)
-		p.Reserved = append(p.Reserved, at)
+		t.shared = append(t.shared, at.Dir)
+		t.Reserved = append(t.Reserved, at)
 	}
 }
 
 // recordShared updates the shares after an operation has been applied under them. The names stay reserved, with their
 // new entries, until the next Seal.
-func (p *prediction) recordShared() {
-	p.shareUsedAt = p.now
-	for _, at := range p.Reserved {
-		s := p.findShare(at.Dir)
-		dir := p.nodes[at.Dir]
-		if !p.unsealed.names[at] {
-			p.credit.earn(s.reserved[at.Path].ino != 0)
+func (t *transaction) recordShared() {
+	t.shareUsedAt = t.now
+	for _, at := range t.Reserved {
+		s := t.findShare(at.Dir)
+		dir := t.nodes[at.Dir]
+		if !t.unsealed.names[at] {
+			t.credit.earn(s.reserved[at.Path].ino != 0)
 		}
 		s.recordChange()
 
 		e, _ := dir.findEntry(at.Path)
 		s.reserved[at.Path] = e
-		p.unsealed.names[at] = true
+		t.unsealed.names[at] = true
 
 		// Without CapRead on the directory, no revocation comes if a removed name reappears after its reservation.
 		if e.ino == 0 {
-			p.setEntry(dir.dir, at.Path, unknownEntry)
-		} else if e.ino == p.op.Ino {
-			p.unsealed.created[e.ino] = true
+			t.setEntry(dir.dir, at.Path, unknownEntry)
+		} else if e.ino == t.op.Ino {
+			t.unsealed.created[e.ino] = true
 		}
 	}
 
 	// Queries wait for the commit of what is in Touched, and every path walk queries the directory. Its times can
 	// be overlaid instead, but not the link count, which a mkdir changes.
-	if p.op.Cmd.Kind() != command.KindMkdir {
-		p.Touched = slices.DeleteFunc(p.Touched, func(ino posix.Ino) bool { return slices.Contains(p.shared, ino) })
+	if t.op.Cmd.Kind() != command.KindMkdir {
+		t.Touched = slices.DeleteFunc(t.Touched, func(ino posix.Ino) bool { return slices.Contains(t.shared, ino) })
 	}
 }

@@ -1,6 +1,7 @@
 package metacache
 
 import (
+	"slices"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -74,6 +75,7 @@ func (c *Cache) putInode(t Ticket, in Inode, caps wire.Caps) *node {
 	if !n.hasMode {
 		n.modeAt = c.now()
 	}
+	c.newestVersion = max(c.newestVersion, in.Attr.Version)
 	n.Inode = in
 	n.hasAttr = caps.Has(wire.CapRead)
 	n.hasMode = true
@@ -290,6 +292,31 @@ func (c *Cache) Xattr(ino posix.Ino, name string) (_ posix.Attr, value []byte, o
 	if n == nil {
 		return posix.Attr{}, nil, false
 	}
-	value, ok = n.xattrs[name]
-	return n.Attr, value, ok || !n.Attr.HasXattrs
+	value, ok = n.findXattr(name)
+	return n.Attr, value, ok
 }
+
+// ListXattrs returns the sorted names of all extended attributes of an inode, or false if they are not known.
+func (c *Cache) ListXattrs(ino posix.Ino) (names []string, ok bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	n := c.findMode(ino, c.now())
+	if n == nil || !n.hasAllXattrs() {
+		return nil, false
+	}
+	for name, value := range n.xattrs {
+		if value != nil {
+			names = append(names, name)
+		}
+	}
+	slices.Sort(names)
+	return names, true
+}
+
+// findXattr returns the value of an extended attribute, which is nil if the attribute is not set.
+func (n *node) findXattr(name string) (value []byte, known bool) {
+	value, known = n.xattrs[name]
+	return value, known || n.hasAllXattrs()
+}
+
+func (n *node) hasAllXattrs() bool { return n.allXattrs || !n.Attr.HasXattrs }

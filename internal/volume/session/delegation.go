@@ -348,8 +348,10 @@ func (d *Delegations) returnIdle(idle time.Duration) {
 
 // Predict assigns the number of the inode that op creates, if any, and calls apply with the queue locked. apply
 // passes op to the cache and returns the outcome. If it was applied, op is queued. apply is not called if the queue
-// is full or the session is ending.
-func (d *Delegations) Predict(ctx context.Context, op *command.Op, apply func() *metacache.Outcome) Pending {
+// is full or the session is ending. The writers in reported are reported in the same batch as op.
+func (d *Delegations) Predict(
+	ctx context.Context, op *command.Op, apply func() *metacache.Outcome, reported ...Reporter,
+) Pending {
 	kind := op.Cmd.Kind()
 	q := d.queue
 	if kind == command.KindMkdir && d.cache.Delegations() >= metacache.MaxDelegations {
@@ -364,7 +366,7 @@ func (d *Delegations) Predict(ctx context.Context, op *command.Op, apply func() 
 	// that has used it.
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	creates := kind == command.KindCreate || kind == command.KindMkdir || kind == command.KindSymlink
+	creates := op.Creates()
 
 	// Reserving inode numbers costs a commit, which is of no use to a session without any delegation.
 	if creates && d.nextIno == d.endIno && !d.reserving && d.cache.Delegations() > 0 {
@@ -401,6 +403,9 @@ func (d *Delegations) Predict(ctx context.Context, op *command.Op, apply func() 
 	}
 	if creates {
 		d.nextIno++
+	}
+	for _, w := range reported {
+		q.addLocked(w)
 	}
 	return q.addPredictedLocked(op, outcome)
 }

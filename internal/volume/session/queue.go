@@ -167,7 +167,7 @@ func (q *Queue) addOpLocked(op command.Op, touched ...posix.Ino) Pending {
 	// A batch is cut into commands here and not when it is sent, because the cache must know the boundary. The
 	// leader ends a reservation with the first command that uses it, so no operation after the cut may rely on one
 	// that was used before.
-	b.bytes += estimateSize(op.Cmd)
+	b.bytes += estimateSize(&op)
 	if b.bytes >= maxCommandBytes {
 		b.cuts = append(b.cuts, len(b.ops))
 		b.bytes = 0
@@ -176,13 +176,19 @@ func (q *Queue) addOpLocked(op command.Op, touched ...posix.Ino) Pending {
 	return Pending{batch: b, index: len(b.ops) - 1, q: q}
 }
 
-func estimateSize(cmd command.Command) int {
-	size := 100 // a guess at all but the strings: credentials, times and inode numbers
-	for _, at := range command.Paths(cmd) {
+func estimateSize(op *command.Op) int {
+	size := 100 // a guess at all but the lists and strings: IDs, times and inode numbers
+	size += 4 * len(op.Cred.Groups)
+	for _, at := range command.Paths(op.Cmd) {
 		size += len(at.Path)
 	}
-	if link, ok := cmd.(*command.Symlink); ok {
-		size += len(link.Target)
+	switch m := op.Cmd.(type) {
+	case *command.Symlink:
+		size += len(m.Target)
+	case *command.SetXattr:
+		size += len(m.Name) + len(m.Value)
+	case *command.RemoveXattr:
+		size += len(m.Name)
 	}
 	return size
 }
@@ -223,6 +229,17 @@ func (p Pending) Wait(ctx context.Context) error {
 		return nil
 	} else if err != nil {
 		return err
+	}
+	return p.errs[p.index]
+}
+
+// IsQueued reports whether p is an operation whose outcome is not known. That never changes once its session has ended.
+func (p Pending) IsQueued() bool { return p.batch != nil && !periodic.IsClosed(p.applied) }
+
+// Err returns the error of the operation, if it is known to have failed.
+func (p Pending) Err() error {
+	if p.batch == nil || p.IsQueued() {
+		return nil
 	}
 	return p.errs[p.index]
 }
@@ -356,10 +373,10 @@ func (q *Queue) run() {
 		case <-q.Ctx.Done():
 		}
 
-		// If new work was ready at once, a burst is under way, and a growing delay puts more of it into each
+		// If new work has come soon, a burst is under way, and a growing delay puts more of it into each
 		// commit. After a pause the delay is short again, so that an isolated change becomes durable soon. A caller
 		// that waits for the commit skips the delay.
-		if time.Since(idleSince) > minCommitDelay {
+		if time.Since(idleSince) > maxCommitDelay {
 			delays.Reset()
 		}
 		select {
@@ -374,7 +391,8 @@ func (q *Queue) run() {
 			// over their reports and cannot take them back; to continue would leave sizes and closes uncommitted
 			// for good. Abandon the session instead. When it times out, the leader recovers the sizes from the
 			// chunks.
-			q.log.Error("write report rejected; starting a new session", zap.Uint64("session", q.ID), zap.Error(err))
+			q.log.Error("write report or lock rejected; starting a new session",
+				zap.Uint64("session", q.ID), zap.Error(err))
 			q.markExpired()
 		}
 	}
@@ -392,11 +410,20 @@ func (q *Queue) commitNext() error {
 
 	// Operations go first, because a report may concern a file that one of them creates. After a failure the
 	// channels stay open, since closing them means success; waiters notice the end of the session instead.
-	if err := q.sendOps(b); err != nil {
+	var attached []command.WriteReport
+	if fitOneCommand(reports) {
+		attached = reports
+	}
+	reportedAt, err := q.sendOps(b, attached)
+	if err != nil {
 		return err
 	}
 	close(b.applied)
-	if err := q.sendReports(b.writers, reports); err != nil {
+	if reportedAt != 0 {
+		for i, w := range b.writers {
+			w.FinishReport(&reports[i], reportedAt)
+		}
+	} else if err := q.sendReports(b.writers, reports); err != nil {
 		return err
 	}
 
@@ -445,8 +472,9 @@ func (q *Queue) take() (b *batch, reports []command.WriteReport) {
 
 var errEarlierOpFailed = errors.New("an earlier change has failed")
 
-// sendOps commits the operations of b. After an error the session cannot continue.
-func (q *Queue) sendOps(b *batch) error {
+// sendOps commits the operations of b, and tries to commit reports with the last of them. It returns the version of the
+// reports, or 0 if they have yet to be sent. After an error the session cannot continue.
+func (q *Queue) sendOps(b *batch, reports []command.WriteReport) (reportedAt uint64, _ error) {
 	reported := map[posix.Ino]bool{}
 	for first := 0; first < len(b.ops); {
 		// The leader applies a command's operations up to the first that fails, and returns an error only if that
@@ -455,8 +483,13 @@ func (q *Queue) sendOps(b *batch) error {
 		n := 0
 		err := errEarlierOpFailed
 		if ops := b.nextOps(first); len(ops) > 0 {
+			cmd := &command.Batch{Ops: ops}
+			if first+len(ops) == len(b.ops) {
+				cmd.Reports = reports
+			}
 			var res command.Result
-			res, err = q.commit(&command.Batch{Ops: ops})
+			res, err = q.commit(cmd)
+			reportedAt = res.Version
 			n = res.Applied
 		}
 		first += n
@@ -466,9 +499,12 @@ func (q *Queue) sendOps(b *batch) error {
 
 		// Without the session nothing more can be committed. Its delegations have ended, so the next session cannot
 		// replay these either.
-		if q.ended.Load() || q.Ctx.Err() != nil {
+		//
+		// A refused lock ends the session too. Another client may have held the lock, so nothing that the program has
+		// done under it may take effect, which is just what the end of a session ensures.
+		if q.ended.Load() || q.Ctx.Err() != nil || b.ops[first].Cmd.Kind() == command.KindLock {
 			q.recordLostOps(b.ops[first:], route.ErrSessionEnded)
-			return err
+			return 0, err
 		}
 
 		// The application has been told that this operation succeeded, and the cache and later operations may build
@@ -488,14 +524,14 @@ func (q *Queue) sendOps(b *batch) error {
 		// The leader must know before a later operation returns the delegation, or a snapshot could pass for whole.
 		if err := q.reportLostOp(b.ops[first].Cmd, reported); err != nil {
 			q.recordLostOps(b.ops[first+1:], route.ErrSessionEnded)
-			return err
+			return 0, err
 		}
 
 		// The remaining operations are still sent, except those that nextOps withholds. A create or a chmod
 		// destroys nothing, and dropping it would lose more files.
 		first++
 	}
-	return nil
+	return reportedAt, nil
 }
 
 // reportLostOp makes suspects of the inodes that cmd would have changed, and adds them to reported. It skips those
@@ -559,6 +595,15 @@ func (q *Queue) recordLostOps(ops []command.Op, cause error) {
 // maxReportFiles limits the files of one command. The command must fit a message, and delays all others while it is
 // applied.
 const maxReportFiles = 1024
+
+// fitOneCommand reports whether sendReports would need only one command.
+func fitOneCommand(reports []command.WriteReport) bool {
+	ranges := 0
+	for i := range reports {
+		ranges += len(reports[i].Unsynced) + len(reports[i].Overwrites)
+	}
+	return len(reports) <= maxReportFiles && ranges < command.MaxOverwrites
+}
 
 // sendReports commits the reports of writers, in as many commands as their size requires.
 func (q *Queue) sendReports(writers []Reporter, reports []command.WriteReport) error {

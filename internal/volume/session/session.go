@@ -230,13 +230,30 @@ func (s *Session) flushForLock(ctx context.Context, timeout time.Duration) error
 	return s.Queue.FlushOps(ctx, 0, timeout)
 }
 
-// PrepareLock commits what must precede a lock request, and returns how many writes of the session have failed.
+// PrepareLock must precede a lock request that the client grants by itself. It returns how many writes of the session
+// have failed. Queued operations need not be committed, since the lock cannot pass to another client before they are.
 func (s *Session) PrepareLock() (aborts int64, err error) {
-	err = s.flushForLock(s.Ctx, route.Forever)
+	err = s.writers.FlushAborts(s.Ctx)
 	if err == nil {
 		err = s.env.Cluster.CheckCanceled(s.Ctx)
 	}
 	return s.writers.CountAborts(), err
+}
+
+// QueueLock queues a lock or unlock of a private file; see [metacache.Cache.IsPrivate]. The caller must have ruled out
+// a conflict among its own locks. If ok is false, nothing is queued. It does not block.
+func (s *Session) QueueLock(l command.Lock) (_ Pending, ok bool) {
+	// After a failed write, only the leader knows when that is fenced, so that a lock may pass on.
+	if !s.IsCaching() || s.writers.CountAborts() > 0 {
+		return Pending{}, false
+	}
+	p := s.Dirs.Predict(s.Ctx, &command.Op{Cmd: &l}, func() *metacache.Outcome {
+		if !s.Cache.IsPrivate(l.Ino) {
+			return &metacache.Outcome{}
+		}
+		return &metacache.Outcome{Touched: []posix.Ino{l.Ino}}
+	})
+	return p, p.batch != nil
 }
 
 // OpensHandle reports whether cmd registers the session as a writer of a file.

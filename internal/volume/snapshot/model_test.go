@@ -105,7 +105,7 @@ func (m *mount) lookUp(paths ...command.At) {
 func (m *mount) mutate(cmd command.Command) (posix.Ino, error) {
 	m.lookUp(command.Paths(cmd)...)
 	if cmd.Kind() != command.KindLink {
-		if e, ok := m.MutateAsync(m.t.Context(), superuser, cmd); ok {
+		if e, err := m.MutateAsync(m.t.Context(), asRoot, cmd); err == nil {
 			m.queued++
 			return e.Attr.Ino, nil
 		}
@@ -116,7 +116,7 @@ func (m *mount) mutate(cmd command.Command) (posix.Ino, error) {
 
 func (m *mount) open(at command.At, flag int) (*volume.Handle, error) {
 	m.lookUp(at)
-	if h, _ := m.CreateAsync(m.t.Context(), superuser, at, os.O_RDWR, 0o644, 0); h != nil {
+	if h, _ := m.CreateAsync(m.t.Context(), asRoot, at, os.O_RDWR, 0o644, 0); h != nil {
 		m.queued++
 		return h, nil
 	}
@@ -408,3 +408,5 @@ func (w *world) observe(watch *snapshot.Watch) snapmeta.Activity {
 	w.must(err)
 	return a
 }
+
+var asRoot = volume.Caller{Cred: superuser}

@@ -97,6 +97,10 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 	for i := range touched {
 		switch m := &touched[i]; {
 		case m.Returned, m.Unfenced: // nothing that a session may cache has changed
+		case m.Reported:
+			// Recalls wait for write reports, so those must not wait for other mounts. The revocations are not filed.
+			unawaited := change{Table: t, author: h.Session, now: now}
+			unawaited.revokeAttrs(m)
 		case m.Name != "":
 			c.revokeEntry(m)
 		default:

@@ -1,0 +1,128 @@
+package volume
+
+import (
+	"context"
+	"sync/atomic"
+	"syscall"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/delegation"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// A truncation normally begins a new generation of the file, so that readers, snapshots and delayed writes can tell
+// the old data from the new. That needs the leader. This file has the two cases that discard nothing which any of them
+// can know of: extending a file, and emptying one whose data has not been reported yet.
+
+// mayResizeLocally reports whether the handle may change the file's size without waiting for the leader.
+func (h *Handle) mayResizeLocally() bool {
+	b := h.binding.Load()
+	isSynchronous := h.flag&syscall.O_DSYNC != 0 || !h.sessions.buffers.Enabled.Load()
+	isLimited := b.s.HasQuotas.Load() || h.account.IsLimited()
+
+	// After a failed write, the leader has a record of the loss, which only a committed truncation removes.
+	return b.w != nil && !isSynchronous && !isLimited && b.s.CountAborts() == 0 && locked(b.w, b.w.state.IsExclusive)
+}
+
+// tryExtend queues a truncation to size bytes, if that does not shrink the file and its directory is delegated.
+func (h *Handle) tryExtend(ctx context.Context, size int64) (done bool, err error) {
+	if !h.mayResizeLocally() || !h.binding.Load().s.Cache.IsHeld(h.attr.Ino) {
+		return false, nil
+	}
+	accounted := h.account.BeginUnlimited()
+	err = h.modify(ctx, command.AcquireWrite{Exclusive: true}, nil, func(m *mutation) error {
+		done = size >= m.start.EOF && h.queueExtension(ctx, m, size)
+		return nil
+	})
+	if done || err != nil {
+		accounted.End(0, 0, err)
+	}
+	return done, err
+}
+
+// queueExtension is the part of tryExtend within a mutation that excludes all writes.
+func (h *Handle) queueExtension(ctx context.Context, m *mutation, size int64) bool {
+	// The operation runs as root, since the open has checked the permissions and the mutation has cleared privileges.
+	s := h.binding.Load().s
+	resize := &command.SetAttr{At: command.At{Dir: h.attr.Ino}, Mask: command.SetSize, Size: size}
+
+	// The new size covers the unreported writes. Their report goes along, so that the leader would verify them after a
+	// power failure.
+	if s.Session != m.w.s || s.queueOp(ctx, command.Op{Cmd: resize}, m.w).Touched == nil {
+		return false
+	}
+	h.f.recordWrite(m, size)
+	return true
+}
+
+// tryEmpty implements O_TRUNC within [Volume.OpenCached], for a file that this client has only just written. If it
+// returns false, the caller must have the leader truncate the file, which also reports any error.
+func (h *Handle) tryEmpty(ctx context.Context) (done bool) {
+	if !h.mayResizeLocally() {
+		return false
+	}
+	err := h.modify(ctx, command.AcquireWrite{Exclusive: true}, nil, func(m *mutation) error {
+		if m.start.EOF == 0 {
+			done = h.queueExtension(ctx, m, 0)
+			return nil
+		}
+
+		// The size shrinks before the chunk does, so that no report in between can commit the old size.
+		done = locked(m.w, func() bool { return h.shrinkLocked(m) })
+		if !done {
+			return nil
+		}
+
+		// The chunk now has data past the end of the file. After any failure, an abort must remove that.
+		m.Sent.Store(true)
+		if err := m.EmptyFirstChunk(ctx, m.start.EOF); err != nil {
+			return err
+		}
+		if !locked(m.w, func() bool { return m.recordLocked(delegation.Change{}) }) {
+			return wire.ErrFenced
+		}
+		return nil
+	})
+	h.attr.Size = 0
+	h.attr.Blocks = 0
+	return done && err == nil
+}
+
+// shrinkLocked sets the size that this client knows to 0, unless any reader may know the old size. Such a reader would
+// take the missing bytes for a hole. m.w.mu must be held, under which all opens get their size.
+func (h *Handle) shrinkLocked(m *mutation) bool {
+	// An open counts as a reader before its query ends, so the queries are read first. One of them is our own open.
+	otherQueries := h.sessions.inodes.countSizeQueries(h.attr.Ino) - 1
+	otherReaders := h.f.readers.Load()
+	if h.readable() {
+		otherReaders--
+	}
+	if otherQueries > 0 || otherReaders > 0 || !m.w.state.MayEmpty() {
+		return false
+	}
+	m.w.recordActivityLocked(0, 0)
+	m.w.state.Empty()
+	h.f.size.set(0, m.start.Grant.Generation, false)
+	h.f.changes.Add(1)
+	return true
+}
+
+// beginSizeQuery must precede an open or a stat that will store the size of the file at in its inode. The caller must
+// call end once it has done so.
+func (t *inodeTable) beginSizeQuery(at command.At) (end func()) {
+	counter := &t.queriesByName
+	if at.Path == "" {
+		counter = t.findQueryCounter(at.Dir)
+	}
+	counter.Add(1)
+	return func() { counter.Add(-1) }
+}
+
+func (t *inodeTable) countSizeQueries(ino posix.Ino) int32 {
+	return t.queriesByName.Load() + t.findQueryCounter(ino).Load()
+}
+
+func (t *inodeTable) findQueryCounter(ino posix.Ino) *atomic.Int32 {
+	return &t.queriesByInode[ino%posix.Ino(len(t.queriesByInode))]
+}
