@@ -200,8 +200,11 @@ func (t *txn) describeChange(ctx context.Context) (c manifest.Change, _ error) {
 			continue
 		}
 
-		// This is the group that the objects have in their metadata.
-		if e.LinkGroup != "" {
+		// An entry must have the link group of its object, which after an undo is the old one. A restore may take one
+		// name of a file from the manifest and another from its object, and would otherwise make two files of them.
+		if !e.Mode.IsDir() && t.Steps[i].Object != nil {
+			e.LinkGroup = t.Steps[i].Object.Header[metadataPrefix+s3.LinkKey]
+		} else if e.LinkGroup != "" {
 			e.LinkGroup = t.stamp(t.steps[e.LinkGroup])
 		}
 		isEntered[e.Path] = true

@@ -45,6 +45,25 @@ func testRefusedMarkers(t *testing.T) {
 	}
 }
 
+// A restore may take the link group of one name from the manifest, and that of another from its object.
+func testLinksAfterUndo(t *testing.T) {
+	s := newSite(t, inS3)
+	j := s.drain("job")
+	state := parseModel("a=1")
+	state["b"] = state["a"]
+	j.publish(state, "")
+	j.publish(parseModel("a=2"), "set")
+
+	m := s.undo("set").expectManifest(t, state)
+	s.expect(state)
+	objects := s.read()
+	for _, name := range []string{"a", "b"} {
+		if got, want := m[name].LinkGroup, objects[name].id; got != want {
+			t.Errorf("%s has the link group %q in the manifest, but %q in its object", name, got, want)
+		}
+	}
+}
+
 func TestUndoOfStageOutLeavesManifestOfDrain(t *testing.T) {
 	s := newSite(t, local)
 	j := s.drain("running")

@@ -236,6 +236,7 @@ func TestS3(t *testing.T) {
 	})
 	t.Run("large", testLargeObjects)
 	t.Run("markers", testRefusedMarkers)
+	t.Run("links after undo", testLinksAfterUndo)
 	t.Run("limited", testLimitedServer)
 	t.Run("late error", testLateErrorOfCopy)
 	t.Run("late request", testLateRequest)

@@ -16,7 +16,7 @@ const (
 	modeKey  = "Benchfs-Mode"  // the 12 permission bits, in octal
 	mtimeKey = "Benchfs-Mtime" // RFC 3339, with nanoseconds
 	typeKey  = "Benchfs-Type"  // see typeNames; absent for a regular file or a directory
-	linkKey  = "Benchfs-Link"  // Entry.LinkGroup
+	LinkKey  = "Benchfs-Link"  // Entry.LinkGroup
 	sinceKey = "Benchfs-Since" // RFC 3339; see mark
 	topKey   = "Benchfs-Top"   // see mark
 )
@@ -35,7 +35,7 @@ func EncodeAttrs(e store.Entry) map[string]string {
 		metadata[typeKey] = name
 	}
 	if e.LinkGroup != "" {
-		metadata[linkKey] = e.LinkGroup
+		metadata[LinkKey] = e.LinkGroup
 	}
 	return metadata
 }
@@ -58,7 +58,7 @@ func decodeAttrs(e *store.Entry, metadata map[string]string) {
 		return
 	}
 
-	e.LinkGroup = metadata[linkKey]
+	e.LinkGroup = metadata[LinkKey]
 	for fileType, name := range typeNames {
 		if metadata[typeKey] == name && fitsType(fileType, e.Size, e.Version) {
 			e.Mode |= fileType
