@@ -32,7 +32,7 @@ type drawer struct {
 	steps *[phases][]step
 }
 
-// drawWorkload returns all seeded rows. The total work of a row hardly depends on its number of ranks.
+// drawWorkload returns the job and probe rows. The total work of a row hardly depends on its number of ranks.
 func drawWorkload(seed uint64, s scale) workload {
 	type group struct {
 		kind, variant string // the variants of a kind get the same random numbers
@@ -40,12 +40,8 @@ func drawWorkload(seed uint64, s scale) workload {
 	}
 	groups := []group{
 		{"model", "", drawer.drawModelLoad},
-		{"tensors", "", drawer.drawModelMap},
-		{"records", "", drawer.drawRecords},
-		{"modules", "", drawer.drawImport},
 		{"dataset", "", drawer.drawDataset},
 		{"checkpoint", "", drawer.drawCheckpoint},
-		{"cache", "", drawer.drawCache},
 		{"small", "", drawer.drawSmallFiles},
 		{"barrier", "", drawer.drawBarrier},
 		{"log", "", func(d drawer) { d.drawLog("log_open", 9000, false) }},
@@ -85,16 +81,21 @@ func (w workload) split() (parts []workload) {
 	if w.seed == 0 {
 		return []workload{w}
 	}
-	prefixes := []string{jobPrefix, probePrefix + "seq_", probePrefix}
+	prefixes := []string{realPrefix, jobPrefix, probePrefix + "seq_", probePrefix}
 	partOf := map[string]int{}
 	for _, s := range w.steps {
 		if s.row != "" {
 			partOf[s.group] = slices.IndexFunc(prefixes, func(p string) bool { return strings.HasPrefix(s.row, p) })
 		}
 	}
-	for i := range prefixes {
+	for i, prefix := range prefixes {
 		part := w
-		isForeign := func(s step) bool { return s.group != "" && partOf[s.group] != i }
+		isForeign := func(s step) bool {
+			if s.group == "" { // it empties the caches
+				return prefix == realPrefix
+			}
+			return partOf[s.group] != i
+		}
 		part.steps = slices.DeleteFunc(slices.Clone(w.steps), isForeign)
 		parts = append(parts, part)
 	}
@@ -184,7 +185,7 @@ func (d drawer) drawRead(t task, op operation, accesses ...access) task {
 	t.Access = pick(d, accesses...)
 	t.RequestBytes = d.drawRequest()
 	t.Python = d.flip() && t.Access == buffered
-	t.Advise = d.flip() && t.Access == mapped && op != opSample
+	t.Advise = d.flip() && t.Access == mapped
 	return t
 }
 
@@ -203,33 +204,6 @@ func (d drawer) drawModelLoad() {
 	t.Split = d.flip() || t.Access == direct // without a page cache to share, loaders divide the work
 	d.addInput(t)
 	d.add(readPhase, jobPrefix+"model_load", t)
-}
-
-func (d drawer) drawModelMap() {
-	t := d.drawRead(d.drawLarge(2+d.IntN(5), 640), opLoad, mapped)
-	t.PieceBytes = d.between(4*mib, 16*mib)
-	t.Shuffled = true
-	d.addInput(t)
-	d.add(readPhase, jobPrefix+"model_map", t)
-}
-
-func (d drawer) drawRecords() {
-	t := d.drawRead(d.drawLarge(1+d.IntN(8), 512), opSample, buffered, mapped, direct)
-	t.PieceBytes = d.drawPiece(t.Access, 4*kib, 128*kib)
-	t.Count = d.scale.of(4800 / t.Owners)
-	t.Reopen = d.flip()
-	d.addInput(t)
-	d.add(readPhase, jobPrefix+"records", t)
-}
-
-func (d drawer) drawImport() {
-	t := d.drawRead(d.drawSmall(800, kib, d.between(32*kib, 128*kib)), opLoad, buffered)
-	t.Dirs = deepDirs
-	t.PieceBytes = t.MaxBytes
-	t.Stat = true
-	t.Python = true
-	d.addInput(t)
-	d.add(readPhase, jobPrefix+"import", t)
 }
 
 func (d drawer) drawDataset() {
@@ -266,18 +240,6 @@ func (d drawer) drawCheckpoint() {
 	t.Shift = d.IntN(siteHosts)
 	d.add(readPhase, jobPrefix+"checkpoint_restore", t)
 	d.addCheck(checkPhase, opCheckNames, files)
-}
-
-func (d drawer) drawCache() {
-	t := d.drawWrite(d.drawSmall(4500, 4*kib, d.between(128*kib, 512*kib)))
-	t.Names = hashedNames
-	t.Dirs = fanOutDirs
-	t.Leaves = d.scale.of(256)
-	t.Rename = true
-	t.Stat = true
-	d.add(writePhase, jobPrefix+"cache_fill", t)
-	d.addReadBack(t)
-	d.addCheck(checkPhase, opCheckNames, t)
 }
 
 func (d drawer) drawSmallFiles() {

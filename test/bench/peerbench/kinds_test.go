@@ -100,7 +100,7 @@ func TestRanksFindFaults(t *testing.T) {
 		want        string
 	}{
 		{opWrite, opLoad, buffered, nil, nil, "<nil>"},
-		{opWrite, opSample, mapped, nil, nil, "<nil>"},
+		{opWrite, opLoad, mapped, nil, nil, "<nil>"},
 		{opAppend, opCheckLog, buffered, nil, nil, "<nil>"},
 		{opWrite, opRead, buffered, replace, nil, "wrong data"},
 		{opWrite, opLoad, mapped, replace, nil, "wrong data"},
@@ -141,11 +141,13 @@ func TestRanksFindFaults(t *testing.T) {
 	}
 }
 
+const realRows = 23
+
 // Each system runs all rows of a part or none, and each row is in one part.
 func TestComparedSystemsDoTheSameWork(t *testing.T) {
 	b := &benchmark{options: options{rows: regexp.MustCompile(""), baselineRows: regexp.MustCompile("seq_")}}
 	rows := 0
-	for _, part := range drawWorkload(1, 1).split() {
+	for _, part := range drawAllRows(1, 1).split() {
 		measured := slices.DeleteFunc(slices.Clone(part.steps), func(s step) bool { return s.row == "" })
 		rows += len(measured)
 		for _, system := range slices.Concat(siteSystems, listBaselines(siteSystems, "old")) {
@@ -157,25 +159,27 @@ func TestComparedSystemsDoTheSameWork(t *testing.T) {
 			}
 		}
 	}
-	if want := len(drawTasks(1)); rows != want {
+	if want := len(drawTasks(1)) + realRows; rows != want {
 		t.Errorf("the parts have %d rows, want %d", rows, want)
 	}
 }
 
 func TestTargets(t *testing.T) {
 	r := report{Hosts: siteHosts, Seeds: []uint64{1, 2}}
-	r.Systems = []string{"local", "benchfs-1", "moosefs-1", "benchfs-3", "moosefs-3", "benchfs-old-1"}
-	r.Failures = []failure{{Rows: []string{"job.import"}, System: "moosefs-3"}}
+	r.Systems = []string{"local", "benchfs-1", "moosefs-1", "benchfs-3", "moosefs-3", "benchfs-old-1", "bindfs"}
+	r.Failures = []failure{{Rows: []string{"job.epoch_1"}, System: "moosefs-3"}}
 	slower := map[string]float64{"job.barrier": 7, "probe.read_8": 1, "probe.create_hashed": 0.3}
+	slower["real.cp_a"] = 1
+	slower["real.rm_rf"] = 3
 	for _, seed := range r.Seeds {
-		for _, s := range drawWorkload(seed, 1).steps {
+		for _, s := range drawAllRows(seed, 1).steps {
 			if s.row == "" {
 				continue
 			}
 			r.addRow(s, seed)
 			samples := r.findRow(s.row).Samples
 			// MooseFS takes 1 s and 4 s, whose geometric mean is 2 s.
-			for i, seconds := range []float64{0.5, 1 + slower[s.row], float64(seed * seed), 1, 1, 3} {
+			for i, seconds := range []float64{0.5, 1 + slower[s.row], float64(seed * seed), 1, 1, 3, 0.5} {
 				one := sample{Seed: seed, Value: seconds, CPUSeconds: seconds, RankCPUSeconds: 1, Bytes: 512 * mib}
 				one.Ops = 1
 				samples[r.Systems[i]] = append(samples[r.Systems[i]], one)
@@ -184,9 +188,12 @@ func TestTargets(t *testing.T) {
 	}
 	text := regexp.MustCompile(" +").ReplaceAllString(r.formatText(), " ")
 	for _, want := range []string{
-		"moosefs-1, geometric mean ≥ 1.4 1.77 met", // 16 kinds at 2, and one at 0.25
+		"moosefs-1, geometric mean ≥ 1.4 1.70 met", // 12 kinds at 2, and one at 0.25
 		"moosefs-1, worst kind ≥ 0.5 0.25 MISSED job.barrier",
 		"moosefs-3, geometric mean ≥ 1.4 - not measured",
+		"moosefs-1, geometric mean ≥ 1.5 1.83 met", // 21 kinds at 2, one at 1, and one at 0.5
+		"worst kind ≥ 0.8 0.50 MISSED real.rm_rf",
+		"worst in own tree ≤ 3 4.00 MISSED real.cp_a",
 		"create_hashed / numbered 1 ± 0.2 1.30 MISSED",
 		"remove_hashed / numbered 1 ± 0.2 1.00 met",
 		"read_8 / one rank ≤ 1.5 2.00 MISSED",

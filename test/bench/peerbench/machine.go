@@ -102,8 +102,9 @@ func (m *machine) run(script string) (string, error) {
 	return m.user.with("A="+m.mountPoints[0]+"/work", "B="+m.mountPoints[len(m.mountPoints)-1]+"/work").run(script)
 }
 
-func (m *machine) countRPCs() (map[string]float64, error) {
-	return rpccount.Scrape(nil, m.metricsAddrs)
+func (m *machine) readCounters() (counters, error) {
+	rpcs, err := rpccount.Scrape(nil, m.metricsAddrs)
+	return counters{rpcs: rpcs}, err
 }
 
 func (m *machine) readUsage() (u usage, err error) {

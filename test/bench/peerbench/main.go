@@ -49,7 +49,7 @@ type options struct {
 	profile       bool
 	timeout       time.Duration
 	out           string
-	baseline      string
+	bin, baseline string
 	baselineRows  *regexp.Regexp
 	seeds         []uint64
 	newSeeds      bool // they were drawn for this run
@@ -75,6 +75,16 @@ func (o *options) parseSeeds(text string) error {
 	return nil
 }
 
+// findBuild returns the absolute path of a directory with BenchFS's programs.
+func findBuild(dir string) (string, error) {
+	dir, err := filepath.Abs(dir)
+	if err != nil {
+		return "", err
+	}
+	_, err = exec.LookPath(filepath.Join(dir, "benchfsd")) // or PATH would supply the current build
+	return dir, err
+}
+
 func parseFlags() options {
 	o := options{suite: siteSuite, systems: regexp.MustCompile(""), rows: regexp.MustCompile("")}
 	o.baselineRows = regexp.MustCompile("")
@@ -82,7 +92,7 @@ func parseFlags() options {
 	flag.TextVar(o.baselineRows, "baseline-rows", o.baselineRows, "limit the baseline's rows to this `regexp`")
 	oneHost := flag.Bool("one-host", false, "run the rows for one host, instead of those for three")
 	flag.TextVar(o.systems, "systems", o.systems, "run the systems that match this `regexp`, such as 'benchfs|local'")
-	flag.TextVar(o.rows, "rows", o.rows, "measure the rows that match this `regexp`, such as '^job|hard'")
+	flag.TextVar(o.rows, "rows", o.rows, "measure the rows that match this `regexp`, such as '^real|hard'")
 	flag.IntVar(&o.rounds, "rounds", 0, "measurements per row, seed and system (default 1, or 3 with -one-host)")
 	flag.Float64Var(&o.scale, "scale", 1, "multiply file sizes and counts by this, and durations by its square root")
 	flag.BoolVar(&o.dropCaches, "drop-caches", true, "drop all of the machine's kernel caches before cold rows")
@@ -91,11 +101,12 @@ func parseFlags() options {
 	flag.StringVar(&o.out, "out", "bin/peers", "`directory` for report.txt, results.json and plot.svg")
 	flag.Func("baseline", "also run the build in this `directory`, as benchfs-old-1 and -3", func(dir string) error {
 		var err error
-		o.baseline, err = filepath.Abs(dir)
-		if err != nil {
-			return err
-		}
-		_, err = exec.LookPath(filepath.Join(o.baseline, "benchfsd")) // or PATH would supply the current build
+		o.baseline, err = findBuild(dir)
+		return err
+	})
+	flag.Func("bin", "measure the build in this `directory`, instead of the one in PATH", func(dir string) error {
+		var err error
+		o.bin, err = findBuild(dir)
 		return err
 	})
 	flag.Parse()
@@ -157,6 +168,11 @@ func isolate() error {
 func run(o options) error {
 	if err := isolate(); err != nil {
 		return err
+	}
+	if o.bin != "" {
+		if err := os.Setenv("PATH", o.bin+":"+os.Getenv("PATH")); err != nil {
+			return err
+		}
 	}
 	log.SetFlags(log.Ltime)
 	b, err := newBenchmark(o)
@@ -220,7 +236,14 @@ func (b *benchmark) selectSystems(r *report) (selected []system) {
 // selectWorkloads returns the workloads that have a requested row and whose programs are installed,
 // and adds their rows to the report.
 func (b *benchmark) selectWorkloads(r *report) (selected []workload) {
+	skipped := map[string]bool{} // by group
 	for _, w := range b.suite.listWorkloads(b.options) {
+		for _, s := range w.steps {
+			if _, known := skipped[s.group]; !known && s.program != nil && b.wants(s) {
+				skipped[s.group] = !r.checkPrograms(s.group, b.user, s.program.needs)
+			}
+		}
+		w.steps = slices.DeleteFunc(w.steps, func(s step) bool { return skipped[s.group] })
 		if !slices.ContainsFunc(w.steps, b.wants) || !r.checkPrograms(w.name+" rows", b.user, w.needs) {
 			continue
 		}

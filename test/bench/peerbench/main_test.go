@@ -74,16 +74,18 @@ func TestBenchFSAndLocalDisk(t *testing.T) {
 
 func TestThreeHosts(t *testing.T) {
 	tier.Require(t, tier.E2E)
-	// The sequential probes need local placement, which stops if the machine's disk is nearly full.
-	r, _, err := runProgram(t, t.TempDir(), "-systems", "benchfs-1", "-rows", "^job|hashed|numbered|_[18]$")
-	if err != nil || len(r.Rows) != 27 {
-		t.Fatalf("error %v, %d rows; want 27", err, len(r.Rows))
+	// Each row syncs the disk, which is slow beside other tests. These cover every operation of a rank.
+	const rows = "model_load|checkpoint|small_|barrier|log_reopen|real.(cp_r|overwrite)"
+	r, _, err := runProgram(t, t.TempDir(), "-systems", "benchfs-1", "-rows", rows)
+	if err != nil || len(r.Rows) != 10 {
+		t.Fatalf("error %v, %d rows; want 10", err, len(r.Rows))
 	}
 	for _, w := range r.Rows {
 		s := w.Samples["benchfs-1"][0]
-		if s.PeakRSSMiB == 0 || s.RankCPUSeconds == 0 ||
-			w.Name == "probe.read_1" && (s.rpcsPerOp() == 0 || s.SentBytes < 4*mib) {
-			t.Errorf("%s: sample %+v lacks RSS, CPU time, RPCs or the bytes of two hosts", w.Name, s)
+		if s.PeakRSSMiB == 0 || strings.HasPrefix(w.Name, jobPrefix) && s.RankCPUSeconds == 0 ||
+			w.Name == "real.cp_r" && s.Commits == 0 ||
+			w.Name == "job.model_load" && (s.rpcsPerOp() == 0 || s.SentBytes < 4*mib) {
+			t.Errorf("%s: sample %+v lacks RSS, CPU time, commits, RPCs or the bytes of two hosts", w.Name, s)
 		}
 	}
 }

@@ -162,7 +162,7 @@ func (r *rank) work() (err error) {
 		switch r.Op {
 		case opWrite:
 			err = r.write(f, e)
-		case opRead, opLoad, opSample:
+		case opRead, opLoad:
 			err = r.read(f, e)
 		case opRemove:
 			err = unix.Unlink(f.path)

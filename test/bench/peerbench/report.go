@@ -47,6 +47,10 @@ type row struct {
 	Unit    string              `json:"unit"`
 	Samples map[string][]sample `json:"samples"`          // by system
 	Shapes  map[uint64]string   `json:"shapes,omitempty"` // by seed
+
+	// Only real rows have these. See [program].
+	Op      string `json:"op,omitempty"`
+	OwnTree bool   `json:"own_tree,omitempty"`
 }
 
 type failure struct {
@@ -60,8 +64,12 @@ func newReport(o options) *report {
 		out, _ := shell{}.run(script) // optional
 		return strings.TrimSpace(out)
 	}
+	commit := describe("git describe --always --dirty")
+	if o.bin != "" {
+		commit += " with the build in " + o.bin
+	}
 	return &report{
-		Start: time.Now(), Commit: describe("git describe --always --dirty"), Kernel: describe("uname -r"),
+		Start: time.Now(), Commit: commit, Kernel: describe("uname -r"),
 		CPUs: runtime.NumCPU(), Load: describe("cut -d ' ' -f 1 /proc/loadavg"),
 		Hosts: o.suite.hosts, Rounds: o.rounds, Scale: o.scale, DropCaches: o.dropCaches,
 		Seeds: o.seeds, NewSeeds: o.newSeeds, LocalType: describe(`df --output=fstype "${TMPDIR:-/tmp}" | tail -1`),
@@ -93,11 +101,18 @@ func (r *report) findRow(name string) *row {
 }
 
 func (r *report) addRow(s step, seed uint64) {
-	if r.findRow(s.row) == nil {
-		r.Rows = append(r.Rows, &row{s.row, s.unit, map[string][]sample{}, map[uint64]string{}})
+	w := r.findRow(s.row)
+	if w == nil {
+		w = &row{Name: s.row, Unit: s.unit, Samples: map[string][]sample{}, Shapes: map[uint64]string{}}
+		r.Rows = append(r.Rows, w)
 	}
 	if s.task != nil {
-		r.findRow(s.row).Shapes[seed] = s.task.describe()
+		w.Shapes[seed] = s.task.describe()
+	}
+	if p := s.program; p != nil {
+		w.Shapes[seed] = p.describe()
+		w.Op = p.op
+		w.OwnTree = p.ownTree
 	}
 }
 
@@ -282,19 +297,22 @@ func (r *report) formatResults() string {
 		if column == 0 {
 			return w.Unit
 		}
-		system := r.Systems[column-1]
-		average := r.average(w, system, getValue)
-		switch v := r.collect(w, system, 0, getValue); {
-		case r.hasFailed(w, system):
-			return "FAILED"
-		case average == 0:
-			return "-"
-		case len(v) <= 1:
-			return formatValue(average)
-		default:
-			return fmt.Sprintf("%s ±%.0f%%", formatValue(average), 50*(v[len(v)-1]-v[0])/average)
-		}
+		return r.formatResult(w, r.Systems[column-1])
 	})
+}
+
+func (r *report) formatResult(w *row, system string) string {
+	average := r.average(w, system, getValue)
+	switch v := r.collect(w, system, 0, getValue); {
+	case r.hasFailed(w, system):
+		return "FAILED"
+	case average == 0:
+		return "-"
+	case len(v) <= 1:
+		return formatValue(average)
+	default:
+		return fmt.Sprintf("%s ±%.0f%%", formatValue(average), 50*(v[len(v)-1]-v[0])/average)
+	}
 }
 
 func (r *report) formatRatios() string {
@@ -313,6 +331,7 @@ func (r *report) formatRatios() string {
 		text += fmt.Sprintf("%s: %s\n", c.title, r.summarize(c, ""))
 		if r.Hosts > 1 {
 			text += fmt.Sprintf("%s, job rows: %s\n", c.title, r.summarize(c, jobPrefix))
+			text += fmt.Sprintf("%s, real rows: %s\n", c.title, r.summarize(c, realPrefix))
 		}
 	}
 	return text
@@ -371,7 +390,7 @@ func (r *report) formatText() string {
 	if r.Hosts > 1 {
 		text += r.formatCosts("MiB sent between hosts", hasDaemons,
 			func(s sample) float64 { return float64(s.SentBytes) / mib })
-		text += r.formatShapes() + r.formatTargets()
+		text += r.formatShapes() + r.formatRealRows() + r.formatTargets()
 	}
 	for _, note := range r.Skipped {
 		text += "\nSKIPPED " + note

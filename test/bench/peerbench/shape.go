@@ -30,8 +30,7 @@ const (
 
 	flatDirs    layout = "flat"
 	perRankDirs layout = "per-rank"
-	deepDirs    layout = "deep"    // three levels, which all ranks share
-	fanOutDirs  layout = "fan-out" // one level, as in Git's object store
+	deepDirs    layout = "deep" // three levels, which all ranks share
 
 	buffered access = "buffered"
 	mapped   access = "mmap"
@@ -41,7 +40,6 @@ const (
 	opRead    operation = "read"    // each rank reads its share of the files
 	opRemove  operation = "remove"  // each rank removes its share of the files
 	opLoad    operation = "load"    // each host reads all files, piece by piece
-	opSample  operation = "sample"  // each rank reads Count pieces at random
 	opBarrier operation = "barrier" // each rank creates one of its files, awaits one of every other rank, and repeats
 	opAppend  operation = "append"  // each rank appends Count lines to the only file
 
@@ -57,7 +55,7 @@ type fileSet struct {
 	Seed               uint64
 	Names              naming
 	Dirs               layout
-	Leaves             int // the directories that hold the files, if they are deep or a fan-out
+	Leaves             int // the directories that hold the files, if they are deep
 	Files              int
 	Owners             int // the ranks among which the files are divided
 	MinBytes, MaxBytes int
@@ -74,8 +72,6 @@ func (f fileSet) path(file int) string {
 		dir = fmt.Sprint("rank", file*f.Owners/f.Files)
 	case deepDirs:
 		dir = fmt.Sprintf("%c/%c/%c", 'a'+leaf/16, 'a'+leaf/4%4, 'a'+leaf%4)
-	case fanOutDirs:
-		dir = fmt.Sprintf("%02x", leaf)
 	}
 	switch f.Names {
 	case numberedNames:
@@ -118,7 +114,7 @@ type task struct {
 	Access       access
 	RequestBytes int
 	HeaderBytes  int // the first write of a file, which leaves the others unaligned
-	PieceBytes   int // a tensor, a record or a line
+	PieceBytes   int // a tensor or a line
 	Count        int
 	Shift        int    // a rank takes the share of its counterpart this many hosts further
 	Epoch        uint64 // unless 0, selects a permutation of the files, which the ranks then divide
@@ -165,12 +161,6 @@ func (t task) plan(rank int) (extents []extent) {
 			local := rank % t.Ranks
 			extents = extents[local*len(extents)/t.Ranks : (local+1)*len(extents)/t.Ranks]
 		}
-	case opSample:
-		for range t.Count {
-			file := random.IntN(t.Files)
-			offset := random.IntN(t.size(file)/t.PieceBytes) * t.PieceBytes
-			extents = append(extents, extent{file, offset, t.PieceBytes})
-		}
 	case opAppend:
 		for range t.Count {
 			extents = append(extents, extent{bytes: t.PieceBytes})
@@ -182,12 +172,12 @@ func (t task) plan(rank int) (extents []extent) {
 	return extents
 }
 
-// countWork returns the operations and bytes of all ranks. An operation is a file, a record, a line, or a MiB of a
+// countWork returns the operations and bytes of all ranks. An operation is a file, a line, or a MiB of a
 // large file. It does not use the plans, so that it can check them.
 func (t task) countWork() (ops, bytes int) {
 	passes := 1
 	switch t.Op {
-	case opSample, opAppend:
+	case opAppend:
 		return t.countRanks() * t.Count, t.countRanks() * t.Count * t.PieceBytes
 	case opLoad:
 		passes = t.countRanks()
@@ -202,12 +192,13 @@ func (t task) countWork() (ops, bytes int) {
 	return max(passes*t.Files, bytes/mib), bytes
 }
 
+func formatBytes(bytes int) string { return humanize.IBytes(uint64(bytes)) }
+
 // describe returns the shape for the report.
 func (t task) describe() string {
-	format := func(bytes int) string { return humanize.IBytes(uint64(bytes)) }
-	sizes := format(t.MinBytes)
+	sizes := formatBytes(t.MinBytes)
 	if t.MaxBytes > t.MinBytes {
-		sizes += " to " + format(t.MaxBytes)
+		sizes += " to " + formatBytes(t.MaxBytes)
 	}
 	parts := []string{
 		fmt.Sprintf("%d×%d ranks, %d %s files of %s, %s", len(t.Hosts), t.Ranks, t.Files, t.Names, sizes, t.Dirs),
@@ -218,8 +209,8 @@ func (t task) describe() string {
 		}
 	}
 	add(t.Access != "", string(t.Access))
-	add(t.RequestBytes > 0 && t.Access != mapped, "requests up to "+format(t.RequestBytes))
-	add(t.PieceBytes > 0, "pieces of "+format(t.PieceBytes))
+	add(t.RequestBytes > 0 && t.Access != mapped, "requests up to "+formatBytes(t.RequestBytes))
+	add(t.PieceBytes > 0, "pieces of "+formatBytes(t.PieceBytes))
 	add(t.Count > 0, fmt.Sprint(t.Count, " per rank"))
 	add(t.Shift > 0, "of another host")
 	add(t.Shuffled || t.Epoch > 0, "shuffled")

@@ -22,6 +22,7 @@ type site struct {
 	*trial
 	*hosts.Site // nil until start
 	ranks       [siteHosts][]net.Conn
+	lastUse     time.Time // when the last program ended
 }
 
 func newSite(t *trial) deployment { return &site{trial: t} }
@@ -78,6 +79,7 @@ func (s *site) start() (err error) {
 			return err
 		}
 	}
+	s.lastUse = time.Now()
 	// The ranks start while the servers settle.
 	settled := time.After(settleTime)
 	err = errors.Join(inParallel(siteHosts, s.startRanks), s.syncDisk())
@@ -114,12 +116,19 @@ func (s *site) emptyCaches() error {
 	return s.runOnAll(`cat $(command -v ./peerbench `+s.system.needs+`) >/dev/null`, time.Minute)
 }
 
-func (s *site) countRPCs() (map[string]float64, error) {
+func (s *site) readCounters() (c counters, _ error) {
 	if !isBenchFS(s.system.name) {
-		return nil, nil
+		return c, nil
+	}
+	if s.system.name == pausedSystem {
+		if err := s.addIOProfiles(&c); err != nil {
+			return c, err
+		}
 	}
 	replies, err := s.callRanks(task{Op: opCountRPCs, Hosts: []int{0}, Ranks: 1}, true)
-	return replies[0].RPCs, err
+	c.rpcs = replies[0].RPCs
+	c.raftIndex = replies[0].RaftIndex
+	return c, err
 }
 
 func (s *site) readUsage() (u usage, err error) {

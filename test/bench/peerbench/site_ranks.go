@@ -21,9 +21,10 @@ type (
 		Run  bool
 	}
 	reply struct {
-		Tally tally
-		RPCs  map[string]float64
-		Error string
+		Tally     tally
+		RPCs      map[string]float64
+		RaftIndex float64
+		Error     string
 	}
 )
 
@@ -48,7 +49,7 @@ func serveRank(socket string) error {
 			var job rpccount.Job
 			job, err = findJob()
 			if err == nil {
-				result.RPCs, err = job.Scrape()
+				result.RPCs, result.RaftIndex, err = job.ScrapeWithRaftIndex()
 			}
 		case o.Run:
 			result.Tally, err = prepared.run()
@@ -76,12 +77,18 @@ func (s *site) startRanks(host int) error {
 	if err := errors.Join(os.Chmod(socket, 0o666), listener.SetDeadline(time.Now().Add(time.Minute))); err != nil {
 		return err
 	}
+	count := 1 // to read the counters
+	for _, st := range s.workload.steps {
+		if st.task != nil && s.needs(st) {
+			count = max(count, st.task.Ranks)
+		}
+	}
 	// The signals with which Go preempts goroutines would interrupt FUSE requests.
 	const script = `for _ in {1..%d}; do GODEBUG=asyncpreemptoff=1 ./peerbench rank %q >>log 2>&1 & done`
-	if _, err := s.runOn(host, fmt.Sprintf(script, maxRanks, socket), time.Minute); err != nil {
+	if _, err := s.runOn(host, fmt.Sprintf(script, count, socket), time.Minute); err != nil {
 		return err
 	}
-	for range maxRanks {
+	for range count {
 		conn, err := listener.Accept()
 		if err != nil {
 			return err

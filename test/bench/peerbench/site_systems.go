@@ -17,16 +17,28 @@ const launchPrelude = `first_host_only() { [ $RANK = 0 ] || exit 0; }
 
 const createWorkDir = `first_host_only; mkdir "$A"`
 
-var (
-	siteLocal = system{name: "local", launch: []string{`ln -s "$SHARED" "$MNT"`, createWorkDir}}
-
-	siteBenchFS = system{name: "benchfs", needs: benchfsNeeds, launch: []string{
+func launchBenchFS(flags string) []string {
+	return []string{
 		`first_host_only
-		serve benchfs run --hosts h1,h2,h3 --scratch "$SCRATCH" --mount "$MNT" --replicas $REPLICAS -- \
+		serve benchfs run --hosts h1,h2,h3 --scratch "$SCRATCH" --mount "$MNT" --replicas $REPLICAS ` + flags + ` -- \
 			sh -ec 'export -p | grep " BENCHFS_" >new.env; mv new.env job.env; exec sleep infinity'
 		await test -e job.env`,
 		createWorkDir,
+	}
+}
+
+var (
+	siteLocal = system{name: "local", launch: []string{`ln -s "$SHARED" "$MNT"`, createWorkDir}}
+
+	// siteBindfs shows what FUSE alone costs.
+	siteBindfs = system{name: "bindfs", needs: "bindfs", onlyReal: true, launch: []string{
+		`mkdir "$MNT"
+		serve bindfs -f --multithreaded --no-allow-other "$SHARED" "$MNT"
+		await mountpoint "$MNT"`,
+		createWorkDir,
 	}}
+
+	siteBenchFS = system{name: "benchfs", needs: benchfsNeeds, launch: launchBenchFS("")}
 
 	siteMooseFS = system{
 		name: "moosefs", needs: mfsNeeds,
@@ -77,9 +89,14 @@ var (
 	}
 )
 
+// pausedSystem is benchfs-1 with a report, and a pause around each row in which the mounts save their I/O profiles.
+// Leases expire and background work ends meanwhile, so its times are not compared with a peer's.
+const pausedSystem = "benchfs-paused-1"
+
 var siteSystems = []system{
-	siteLocal,
+	siteLocal, siteBindfs,
 	siteBenchFS.with(1, 0), siteMooseFS.with(1, 0), siteJuiceFS.with(1, 0),
+	{name: pausedSystem, replicas: 1, needs: benchfsNeeds, launch: launchBenchFS("--report job.html"), onlyReal: true},
 	siteBenchFS.with(3, 0), siteMooseFS.with(3, 0),
 	siteBenchFS.with(1, wireDelay), siteMooseFS.with(1, wireDelay), siteJuiceFS.with(1, wireDelay),
 }

@@ -2,10 +2,18 @@ package main
 
 import "fmt"
 
+// drawAllRows returns the job, probe and real rows of a seed.
+func drawAllRows(seed uint64, s scale) workload {
+	w := drawWorkload(seed, s)
+	w.steps = append(w.steps, drawRealSteps(seed, s)...)
+	w.input = func(b *benchmark) error { return drawRealInput(seed, s).create(b.inputDir(seed)) }
+	return w
+}
+
 func listSiteWorkloads(o options) (workloads []workload) {
 	s := scale(o.scale)
 	for _, seed := range o.seeds {
-		workloads = append(workloads, drawWorkload(seed, s))
+		workloads = append(workloads, drawAllRows(seed, s))
 	}
 	blockMiB := s.of(256)
 	records := s.of(1200)

@@ -34,6 +34,8 @@ type system struct {
 	launch []string      // stages, each of which runs on all hosts at once; they must create $A
 	check  string        // verifies a peer's configuration at the end
 	delay  time.Duration // between hosts, one way
+
+	onlyReal bool // it runs only the real rows
 }
 
 func (s system) searchPath() string { return strings.TrimPrefix(s.bin+":"+os.Getenv("PATH"), ":") }
@@ -67,7 +69,7 @@ var machineSystems = []system{
 // listBaselines returns the BenchFS systems with the programs in bin, or none if bin is empty.
 func listBaselines(systems []system, bin string) (baselines []system) {
 	for _, s := range systems {
-		if bin != "" && isBenchFS(s.name) && s.delay == 0 {
+		if bin != "" && isBenchFS(s.name) && s.delay == 0 && !s.onlyReal {
 			s.name = fmt.Sprint("benchfs-old-", s.replicas)
 			s.bin = bin
 			baselines = append(baselines, s)

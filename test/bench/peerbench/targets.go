@@ -17,6 +17,13 @@ const (
 	maxCPURatio   = 0.7
 )
 
+// The targets for real programs.
+const (
+	minRealMeanRatio = 1.5
+	minRealKindRatio = 0.8
+	maxBindfsRatio   = 3.0
+)
+
 // twins are the rows that differ only in having hashed or numbered names.
 var twins = [][2]string{
 	{"probe.create_hashed", "probe.create_numbered"},
@@ -54,9 +61,17 @@ func (r *report) formatTargets() string {
 		return divide(get(a, system, getValue), get(b, system, getValue))
 	}
 
+	mean, lowest, worst := r.compareAllKinds(comparison{system: "benchfs-1", others: []string{"moosefs-1"}}, realPrefix)
+	const realSpeed = "real programs: speed / moosefs-1"
+	add(realSpeed+", geometric mean", fmt.Sprint("≥ ", minRealMeanRatio), mean, mean >= minRealMeanRatio, "")
+	add(realSpeed+", worst kind", fmt.Sprint("≥ ", minRealKindRatio), lowest, lowest >= minRealKindRatio, worst)
+	highest, worst := r.findWorstOwnTree()
+	add("real programs: time / bindfs, worst in own tree", fmt.Sprint("≤ ", maxBindfsRatio), highest,
+		highest <= maxBindfsRatio, worst)
+
 	for _, replicas := range []string{"-1", "-3"} {
 		c := comparison{system: "benchfs" + replicas, others: []string{"moosefs" + replicas}}
-		mean, lowest, worst := r.compareAllKinds(c)
+		mean, lowest, worst := r.compareAllKinds(c, jobPrefix)
 		figure := "speed of " + c.system + " / " + c.others[0]
 		add(figure+", geometric mean", fmt.Sprint("≥ ", minMeanRatio), mean, mean >= minMeanRatio, "")
 		add(figure+", worst kind", fmt.Sprint("≥ ", minKindRatio), lowest, lowest >= minKindRatio, worst)
@@ -82,12 +97,12 @@ func (r *report) formatTargets() string {
 	return formatLines("Targets", lines)
 }
 
-// compareAllKinds returns zeros unless every kind of job row has a ratio: a selection of them proves nothing.
-func (r *report) compareAllKinds(c comparison) (mean, lowest float64, worst string) {
+// compareAllKinds returns zeros unless every row with the prefix has a ratio: a selection of them proves nothing.
+func (r *report) compareAllKinds(c comparison, prefix string) (mean, lowest float64, worst string) {
 	var names []string
 	var ratios []float64
-	for _, s := range drawWorkload(1, 1).steps { // all seeds have the same kinds
-		if !strings.HasPrefix(s.row, jobPrefix) {
+	for _, s := range drawAllRows(1, 1).steps { // all seeds have the same kinds
+		if !strings.HasPrefix(s.row, prefix) {
 			continue
 		}
 		w := r.findRow(s.row)

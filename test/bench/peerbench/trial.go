@@ -69,7 +69,7 @@ type deployment interface {
 	// run runs a script of a step on the first host and returns its output.
 	run(script string) (string, error)
 	emptyCaches() error
-	countRPCs() (map[string]float64, error)
+	readCounters() (counters, error)
 	readUsage() (usage, error)
 	// verify fails unless the system has run in the configuration that its name states.
 	verify() error
@@ -81,7 +81,7 @@ type deployment interface {
 // wants reports whether the step is a requested row that applies to this system.
 func (t *trial) wants(s step) bool {
 	switch {
-	case !t.options.wants(s):
+	case !t.options.wants(s), t.system.onlyReal && s.program == nil:
 		return false
 	case t.system.name == "local":
 		return true
@@ -193,12 +193,12 @@ func (t *trial) measure(d deployment, s step, work func() error) (sample, error)
 		}
 	}
 	// Reporting their RPCs costs the servers CPU time, so it stays outside of the two readings.
-	rpcs, rpcErr := d.countRPCs()
+	counted, rpcErr := d.readCounters()
 	before, err := d.readUsage()
 	if err := errors.Join(err, rpcErr); err != nil {
 		return sample{}, err
 	}
-	before.rpcs = rpcs
+	before.counters = counted
 	stopProfile, err := t.startProfile(s)
 	if err != nil {
 		return sample{}, err
@@ -210,7 +210,7 @@ func (t *trial) measure(d deployment, s step, work func() error) (sample, error)
 		return sample{}, err
 	}
 	after, err := d.readUsage()
-	after.rpcs, rpcErr = d.countRPCs()
+	after.counters, rpcErr = d.readCounters()
 	return newSample(elapsed.Seconds(), before, after), errors.Join(err, rpcErr)
 }
 
@@ -223,6 +223,9 @@ func (t *trial) runStep(d deployment, s step) (sample, error) {
 	}
 	if s.task != nil {
 		return d.(*site).runTask(s) // only the suite for a site has tasks
+	}
+	if s.program != nil {
+		return d.(*site).runProgram(s)
 	}
 	if s.before != "" {
 		if _, err := d.run(s.before); err != nil {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"strings"
+	"time"
 
 	"github.com/prometheus/procfs"
 
@@ -24,27 +25,52 @@ type sample struct {
 	// Only seeded rows have these.
 	Seed           uint64  `json:"seed,omitempty"`
 	Bytes          int     `json:"bytes,omitempty"`
-	RankCPUSeconds float64 `json:"rank_cpu_seconds,omitempty"`
+	RankCPUSeconds float64 `json:"rank_cpu_seconds,omitempty"` // unknown for real programs
+	Commits        float64 `json:"commits,omitempty"`          // entries of BenchFS's Raft log
+
+	// Only [pausedSystem] has these.
+	FUSE           map[string]float64 `json:"fuse,omitempty"`            // requests to all mounts, by operation
+	WaitingSeconds float64            `json:"waiting_seconds,omitempty"` // of the host that has the most
 }
 
 // totalCPU includes the workload. It is 0 if that is unknown.
 func (s sample) totalCPU() float64 {
-	if s.Seed == 0 {
+	if s.RankCPUSeconds == 0 {
 		return 0
 	}
 	return s.CPUSeconds + s.RankCPUSeconds
 }
 
 func newSample(value float64, before, after usage) sample {
-	s := sample{Value: value, PeakRSSMiB: after.peakRSSMiB, RPCs: map[string]float64{}}
+	s := sample{Value: value, PeakRSSMiB: after.peakRSSMiB}
 	s.CPUSeconds = after.cpuSeconds - before.cpuSeconds
 	s.SentBytes = after.sentBytes - before.sentBytes
-	for method, n := range after.rpcs {
-		if n > before.rpcs[method] {
-			s.RPCs[method] = n - before.rpcs[method]
-		}
+	s.RPCs = subtractCounts(after.rpcs, before.rpcs)
+	s.FUSE = subtractCounts(after.fuse, before.fuse)
+	s.Commits = after.raftIndex - before.raftIndex
+	for host, waiting := range after.waiting {
+		s.WaitingSeconds = max(s.WaitingSeconds, (waiting - before.waiting[host]).Seconds())
 	}
 	return s
+}
+
+func subtractCounts(after, before map[string]float64) map[string]float64 {
+	grown := map[string]float64{}
+	for name, n := range after {
+		if n > before[name] {
+			grown[name] = n - before[name]
+		}
+	}
+	return grown
+}
+
+func (s sample) commitsPerOp() float64 { return s.Commits / float64(s.Ops) }
+
+func (s sample) fusePerOp() (sum float64) {
+	for _, n := range s.FUSE {
+		sum += n
+	}
+	return sum / float64(s.Ops)
 }
 
 // rpcsPerOp counts metadata and data requests. The others, such as heartbeats, depend on the
@@ -63,7 +89,14 @@ type usage struct {
 	cpuSeconds float64
 	peakRSSMiB float64 // since the previous reading
 	sentBytes  uint64
-	rpcs       map[string]float64
+	counters
+}
+
+// counters is what BenchFS reports about itself.
+type counters struct {
+	rpcs, fuse map[string]float64
+	raftIndex  float64
+	waiting    [siteHosts]time.Duration
 }
 
 // addHost adds the processes of one host, and resets their peak RSS.

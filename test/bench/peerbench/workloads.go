@@ -47,6 +47,7 @@ type step struct {
 	// Only seeded workloads have these.
 	group     string                // steps depend only on those of their own group, and on those without one
 	task      *task                 // replaces the scripts
+	program   *program              // likewise
 	checkSent func(bytes int) error // verifies BenchFS's traffic between hosts
 }
 

@@ -18,6 +18,8 @@ import (
 	"github.com/benchfs/benchfs/internal/base/auth"
 )
 
+const requestsMetric = "benchfs_rpc_requests_total"
+
 // Job is the nodes of a job.
 type Job struct {
 	credentials *auth.Credentials
@@ -53,32 +55,45 @@ func PrintJob() error {
 
 // Scrape returns the requests that the nodes have served, by method. credentials may be nil.
 func Scrape(credentials *auth.Credentials, httpAddrs []string) (map[string]float64, error) {
-	return Job{credentials, httpAddrs}.ScrapeCounter("benchfs_rpc_requests_total", "method")
+	return Job{credentials, httpAddrs}.ScrapeCounter(requestsMetric, "method")
 }
 
 // ScrapeCounter sums any counter of the nodes by the values of a label. Series without that label are under "".
 func (j Job) ScrapeCounter(name, label string) (map[string]float64, error) {
-	via := &http.Transport{TLSClientConfig: j.credentials.TLSConfig(), DisableKeepAlives: true}
-	client := &http.Client{Transport: via, Timeout: time.Minute}
-	sums := map[string]float64{}
-	for _, addr := range j.httpAddrs {
-		if err := addCounter(sums, client, j.credentials.URL(addr)+"/metrics", name, label); err != nil {
-			return nil, fmt.Errorf("scrape %s: %w", addr, err)
-		}
-	}
-	return sums, nil
+	sums, _, err := j.scrapeNodes(name, label)
+	return sums, err
 }
 
-func addCounter(sums map[string]float64, client *http.Client, url, name, label string) error {
+// ScrapeWithRaftIndex is like [Job.Scrape], but also returns the index of the last entry in any node's Raft log.
+func (j Job) ScrapeWithRaftIndex() (rpcs map[string]float64, raftIndex float64, _ error) {
+	return j.scrapeNodes(requestsMetric, "method")
+}
+
+func (j Job) scrapeNodes(name, label string) (sums map[string]float64, raftIndex float64, _ error) {
+	via := &http.Transport{TLSClientConfig: j.credentials.TLSConfig(), DisableKeepAlives: true}
+	client := &http.Client{Transport: via, Timeout: time.Minute}
+	sums = map[string]float64{}
+	for _, addr := range j.httpAddrs {
+		index, err := scrapeNode(sums, client, j.credentials.URL(addr)+"/metrics", name, label)
+		if err != nil {
+			return nil, 0, fmt.Errorf("scrape %s: %w", addr, err)
+		}
+		raftIndex = max(raftIndex, index)
+	}
+	return sums, raftIndex, nil
+}
+
+// scrapeNode adds a node's counter to sums.
+func scrapeNode(sums map[string]float64, client *http.Client, url, name, label string) (raftIndex float64, _ error) {
 	resp, err := client.Get(url)
 	if err != nil {
-		return err
+		return 0, err
 	}
 	defer resp.Body.Close()
 	parser := expfmt.NewTextParser(model.UTF8Validation)
 	families, err := parser.TextToMetricFamilies(resp.Body)
 	if err != nil {
-		return err
+		return 0, err
 	}
 	for _, m := range families[name].GetMetric() {
 		value := ""
@@ -89,5 +104,8 @@ func addCounter(sums map[string]float64, client *http.Client, url, name, label s
 		}
 		sums[value] += m.GetCounter().GetValue()
 	}
-	return nil
+	for _, m := range families["benchfs_metadata_raft_index"].GetMetric() {
+		raftIndex = m.GetGauge().GetValue()
+	}
+	return raftIndex, nil
 }
