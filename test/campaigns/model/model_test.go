@@ -47,6 +47,7 @@ func TestModels(t *testing.T) {
 		{"reservations", 8, 2, true},
 		{"snapshot", 2, 1, true},
 		{"released", 2, 1, true},
+		{"queue", 5, 2, true},
 	}
 	if tier.Is(tier.Long) {
 		searches = append(searches, []search{
