@@ -177,7 +177,8 @@ func (d *Disk) IsFull() bool { return d.store.DiskFull() }
 func needsSpace(k command.Kind) bool {
 	switch k {
 	case command.KindCreate, command.KindMkdir, command.KindSymlink, command.KindLink, command.KindSetXattr,
-		command.KindCreateMany, command.KindReserveInos, command.KindDelegate, command.KindImport,
+		command.KindCreateMany, command.KindReserveInos, command.KindDelegate, command.KindDelegateMany,
+		command.KindImport,
 		command.KindImportDir:
 		return true
 	}

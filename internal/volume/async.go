@@ -124,7 +124,7 @@ func (v *Volume) applyAsync(ctx context.Context, by Caller, cmd command.Command)
 
 			// This may be part of rm -r, which will enter the next subdirectory in a moment.
 			if c, ok := cmd.(*command.Unlink); ok && c.Dir {
-				s.Dirs.AcquireAhead(c.At.Dir)
+				s.takeOver(ctx, s.Cache.RecordRmdir(c.At.Dir))
 			}
 			return r, nil
 		}
@@ -141,6 +141,24 @@ func (v *Volume) applyAsync(ctx context.Context, by Caller, cmd command.Command)
 		} else if !s.obtain(ctx, cmd, r.Lack) {
 			return r, ErrMustCommit
 		}
+	}
+}
+
+// dirsPerTree is how many directories takeOver may request for each tree. Beyond that, a removal has to prove itself by
+// further calls of rmdir.
+const dirsPerTree = 8
+
+// takeOver gets the delegations and listings of some trees that are about to be removed, with two requests per level.
+// Errors are left to the calls that follow.
+func (s *sessionState) takeOver(ctx context.Context, level []posix.Ino) {
+	for budget := dirsPerTree * len(level); budget > 0 && len(level) > 0; {
+		level = level[:min(len(level), budget, command.MaxDelegateMany)]
+		budget -= len(level)
+		granted := s.Dirs.AcquireMany(ctx, level)
+		if req := s.Cache.PlanListings(granted); len(req.Dirs) > 0 {
+			_, _ = s.fetchPages(ctx, req)
+		}
+		level = s.Cache.ListUndelegatedSubdirs(granted)
 	}
 }
 

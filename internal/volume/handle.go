@@ -569,6 +569,11 @@ func (h *Handle) Truncate(ctx context.Context, size int64) error {
 	if done, err := h.tryExtend(ctx, size); done || err != nil {
 		return err
 	}
+	if size == 0 && h.mayResizeLocally() {
+		if err := h.emptyByOpen(ctx); !IsErrno(err, syscall.EACCES) {
+			return err
+		}
+	}
 	_, err := h.SetAttr(ctx, &command.SetAttr{Mask: command.SetSize, Size: size, Handle: true})
 	return err
 }

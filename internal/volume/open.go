@@ -277,6 +277,13 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 	endQuery := v.inodes.beginSizeQuery(command.At{Dir: ino})
 	defer endQuery()
 
+	// A write must clear the file's capabilities, of which only the leader's response to an open informs the writer.
+	if h.writable() {
+		if _, caps, known := s.Cache.Xattr(ino, posix.XattrCapability); !known || caps != nil {
+			return nil
+		}
+	}
+
 	// A writable handle can borrow the registration of a writer that the session still has. Failing that, it can start
 	// as a reader, which saves a commit unless a write follows. With O_WRONLY that is rare, and worthwhile only for a
 	// touch whose other calls can be queued.
@@ -407,12 +414,6 @@ func (h *Handle) mayOpen(a *posix.Attr) bool {
 	}
 	if h.writable() {
 		want |= posix.W
-
-		// One of the extended attributes may hold file capabilities, which a write must clear. Only the leader's
-		// response to an open says whether the file has any.
-		if a.HasXattrs {
-			return false
-		}
 	}
 	isPlain := a.Mode.IsRegular() && h.flag&syscall.O_DIRECTORY == 0 || a.Mode.IsDir() && !h.writable()
 	return isPlain && h.cred.SurelyHasAccess(a, want)
@@ -579,6 +580,7 @@ func (s *sessionState) openWriter(
 ) (*binding, command.Result, error) {
 	// The response may carry a delegation, and a holder that does not receive its recalls is fenced.
 	s.Stream.Start()
+	s.returnForTruncation(ctx, cmd)
 	start := s.writers.clock.Load()
 	reply, err := s.MutateWithin(ctx, s.Cluster.Timeout, cred, cmd)
 	res := reply.Result

@@ -157,6 +157,7 @@ func (s *sessionState) mutateWithAttr(
 	if err := s.reportForSetMtime(ctx, cmd); err != nil {
 		return command.Result{}, err
 	}
+	s.returnForTruncation(ctx, cmd)
 	start := s.writers.clock.Load()
 	res, err := s.mutateResident(ctx, cred, cmd)
 	if err != nil {

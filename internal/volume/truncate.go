@@ -108,6 +108,50 @@ func (h *Handle) shrinkLocked(m *mutation) bool {
 	return true
 }
 
+// returnForTruncation gives back the session's write delegation on the file that cmd truncates by its inode number, if
+// any. The leader would otherwise recall it, which takes longer, and looks like another client's use of the file.
+func (s *sessionState) returnForTruncation(ctx context.Context, cmd command.Command) {
+	var at command.At
+	if c, ok := cmd.(*command.SetAttr); ok && c.Mask&command.SetSize != 0 {
+		at = c.At
+	}
+	open, _ := cmd.(*command.OpenWrite)
+	if open != nil && open.Truncate {
+		at = open.At
+	}
+	w, _ := s.writers.find(at.Dir, 0)
+	if w == nil {
+		return
+	}
+	w.update(func() {
+		if open != nil && s.buffers.Find(w.ino) == nil {
+			open.Return = w.state.StopIfReported()
+		}
+	})
+	if locked(w, w.state.IsExclusive) {
+		w.publish(ctx)
+	}
+}
+
+// emptyByOpen truncates the file to 0 bytes with the command of O_TRUNC, which also exchanges the write delegation for
+// one of the new generation. That saves two of five commits per transaction for SQLite's journal_mode=TRUNCATE. It
+// returns EACCES if the file's mode no longer permits an open.
+func (h *Handle) emptyByOpen(ctx context.Context) (err error) {
+	accounted := h.account.BeginUnlimited()
+	defer func() { accounted.End(0, 0, err) }()
+	return h.withBinding(ctx, func(b *binding) error {
+		open := &command.OpenWrite{At: command.At{Dir: h.attr.Ino}, Truncate: true}
+		surplus, res, err := b.s.openWriter(ctx, h.cred, open)
+		if err != nil {
+			return err
+		}
+		surplus.close(h.attr.Ino)
+		h.f.updateAttr(&res.Attr)
+		h.f.changes.Add(1)
+		return nil
+	})
+}
+
 // beginSizeQuery must precede an open or a stat that will store the size of the file at in its inode. The caller must
 // call end once it has done so.
 func (t *inodeTable) beginSizeQuery(at command.At) (end func()) {

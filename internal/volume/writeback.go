@@ -30,7 +30,7 @@ func (v *Volume) EnableWriteBack() { v.buffers.Enabled.Store(true) }
 // both date a write by when it was stored, which would override that mtime.
 func flushForSetMtime(ctx context.Context, t *writeback.Table, cmd command.Command) error {
 	if c, ok := cmd.(*command.SetAttr); ok && c.Mask&(command.SetMtime|command.SetMtimeNow) != 0 {
-		return t.Find(c.At.Dir).Flush(ctx)
+		return t.Find(c.At.Dir).FlushInline(ctx)
 	}
 	return nil
 }
@@ -171,7 +171,7 @@ func (h *Handle) Flush(ctx context.Context) error {
 	if !h.NeedsFlush() {
 		return nil
 	}
-	if err := h.sessions.buffers.Find(h.attr.Ino).FlushForClose(ctx); err != nil {
+	if err := h.sessions.buffers.Find(h.attr.Ino).FlushInline(ctx); err != nil {
 		return err
 	}
 	if w := h.binding.Load().w; w.shouldPublish() {

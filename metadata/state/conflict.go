@@ -143,6 +143,9 @@ func (t *tables) writeConflict(h *command.Header, cmd command.Command) WriteConf
 		if newSize >= 0 || acquires && m.Share {
 			conflicts = !acquires || !w.grant.AppendOnly
 		}
+		if open, ok := cmd.(*command.OpenWrite); ok && w.session == h.Session && w.grant.ID <= open.Return {
+			conflicts = false
+		}
 		if conflicts && w.grant.ID != 0 {
 			c.Holders = append(c.Holders, Holder{w.session, w.grant})
 		} else if w.reserved != 0 && w.session != h.Session {

@@ -215,6 +215,8 @@ func (c *applier) openExisting(n *inode, read, write, truncate, gated bool) comm
 	// one has to withhold the delegation.
 	_, fencing := c.fences.Get(fence{ino: n.Ino})
 	if truncate {
+		// Any delegation would have blocked the command, except one that the command itself returns.
+		c.updateWriters(n.Ino, func(w *writer) { w.grant = command.Grant{} })
 		c.truncate(n, 0)
 	}
 	r := c.inodeResult(n)

@@ -73,6 +73,28 @@ func (c *applier) delegate(m *command.Delegate) command.Result {
 	return r
 }
 
+func (c *applier) delegateMany(m *command.DelegateMany) command.Result {
+	for _, dir := range m.Dirs {
+		if one := (&command.Delegate{Dir: dir}); c.blockingDelegations(c.Session, one) == nil {
+			c.delegate(one)
+		}
+	}
+	return command.Result{}
+}
+
+// FindDelegated returns the attributes of dir and the layout of its new files, if session has its exclusive delegation.
+func (s *State) FindDelegated(session uint64, dir posix.Ino) (_ InodeInfo, held bool) {
+	t := readLock(s)
+	defer s.mu.RUnlock()
+	n := t.inodes.get(dir)
+	if n == nil || !n.Mode.IsDir() || session == 0 || t.findHolder(&n.Attr) != session {
+		return InodeInfo{}, false
+	}
+	found := InodeInfo{Attr: n.Attr}
+	found.Layout, _ = t.resolveLayout(n, found.Layout)
+	return found, true
+}
+
 func (c *applier) reserveInos() command.Result {
 	if c.Session == 0 {
 		return fail(syscall.EINVAL)

@@ -195,6 +195,8 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 		return c.reclaimLocks(m)
 	case *command.Delegate:
 		return c.delegate(m)
+	case *command.DelegateMany:
+		return c.delegateMany(m)
 	case *command.RevokeDelegation:
 		return c.revokeDelegation(m)
 	case *command.Batch:

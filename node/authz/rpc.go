@@ -29,7 +29,8 @@ var MethodRoles = byName(map[auth.Role]string{
 		chunk.read chunk.read_many chunk.write chunk.punch chunk.copy chunk.sync chunk.map chunk.list
 		chunk.read_held chunk.list_held chunk.end
 		attach.read attach.list attach.prefetch attach.poll attach.deliver attach.inspect`,
-	auth.Host: `meta.delegate meta.reserve meta.reserveinos meta.batch chunk.locate attach.locate cluster.inspect
+	auth.Host: `meta.delegate meta.delegatemany meta.reserve meta.reserveinos meta.batch
+		chunk.locate attach.locate cluster.inspect
 		cluster.check_rdma meta.observe meta.track_losses meta.readdirs meta.last_change
 		meta.import meta.locksource meta.release meta.redirect meta.list_stubs
 		meta.reclaim_space chunk.reserve chunk.survey`,

@@ -2,12 +2,14 @@ package metaserver
 
 import (
 	"context"
+	"slices"
 	"syscall"
 	"time"
 
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/node/metaserver/caps"
@@ -72,17 +74,17 @@ func (l *leader) endDelegation(ctx context.Context, d state.Delegation, r *caps.
 	return l.term.Submit(ctx, &command.RevokeDelegation{Dir: d.Dir, ID: d.ID})
 }
 
-// delegate grants a session a directory delegation. It returns EBUSY if others use the directory.
-func (l *leader) delegate(ctx context.Context, e *command.Entry, m *command.Delegate) (*wire.MutateReply, error) {
+// checkDelegate returns an error if a request for a delegation is not worth trying.
+func (l *leader) checkDelegate(ctx context.Context, h command.Header, m *command.Delegate) error {
 	// With caching disabled, a mount has nothing from which to predict results.
 	if l.caps.Lease() == 0 {
-		return nil, syscall.EOPNOTSUPP
+		return syscall.EOPNOTSUPP
 	}
 
 	// A delegation is only an optimization, so another session's is never recalled for it. The command would fail
 	// too, but only after we have emptied other mounts' caches and paid for a commit.
 	check := func(s *state.State) syscall.Errno {
-		if s.BlockingDelegations(e.Session, m) != nil {
+		if s.BlockingDelegations(h.Session, m) != nil {
 			return syscall.EBUSY
 		}
 		return s.CheckDelegable(m.Dir)
@@ -90,10 +92,15 @@ func (l *leader) delegate(ctx context.Context, e *command.Entry, m *command.Dele
 
 	// The read fails only if the service has, and Apply then reports that.
 	if errno, _ := metadata.ReadLocal(l.cfg.Meta, check); errno != 0 {
-		return nil, errno
+		return errno
 	}
 
-	if err := l.passGates(ctx, e); err != nil {
+	return l.passGates(ctx, &command.Entry{Header: h, Cmd: m})
+}
+
+// delegate grants a session a directory delegation. It returns EBUSY if others use the directory.
+func (l *leader) delegate(ctx context.Context, e *command.Entry, m *command.Delegate) (*wire.MutateReply, error) {
+	if err := l.checkDelegate(ctx, e.Header, m); err != nil {
 		return nil, err
 	}
 
@@ -140,16 +147,83 @@ func (l *leader) clearDirectory(ctx context.Context, session uint64, m *command.
 		l.caps.ClearListing(session, m.Dir, time.Now())
 		return nil
 	}
-	now := time.Now()
-	recalls, ok := l.caps.ClearDirectory(session, m.Dir, now)
-	for _, r := range recalls {
-		if err := waitUntil(ctx, r.Done(), now.Add(maxDelegateWait)); err != nil {
-			return err
-		}
-		ok = ok && r.IsDone()
-	}
-	if !ok {
+	cleared, err := l.clearDirectories(ctx, session, []posix.Ino{m.Dir}, maxDelegateWait)
+	if err == nil && cleared == nil {
 		return syscall.EBUSY
 	}
-	return nil
+	return err
+}
+
+// clearDirectories prepares dirs for exclusive delegations, and returns those that are ready within the given time.
+func (l *leader) clearDirectories(
+	ctx context.Context, session uint64, dirs []posix.Ino, limit time.Duration,
+) (cleared []posix.Ino, _ error) {
+	// All revocations are sent before the first wait, so that they share messages.
+	now := time.Now()
+	recalls := map[posix.Ino][]*caps.Revocation{}
+	for _, dir := range dirs {
+		if waits, ok := l.caps.ClearDirectory(session, dir, now); ok {
+			recalls[dir] = waits
+		}
+	}
+	for _, dir := range dirs {
+		waits, ok := recalls[dir]
+		for _, r := range waits {
+			if err := waitUntil(ctx, r.Done(), now.Add(limit)); err != nil {
+				return nil, err
+			}
+			ok = ok && r.IsDone()
+		}
+		if ok {
+			cleared = append(cleared, dir)
+		}
+	}
+	return cleared, nil
+}
+
+// delegateMany takes the steps of delegate for many directories, with one commit. The reply has a lookup for each that
+// the session may use.
+func (l *leader) delegateMany(ctx context.Context, e *command.Entry, dirs []posix.Ino) (*wire.MutateReply, error) {
+	if len(dirs) > command.MaxDelegateMany {
+		return nil, syscall.EINVAL
+	}
+	free := slices.DeleteFunc(slices.Clone(dirs), func(dir posix.Ino) bool {
+		return l.checkDelegate(ctx, e.Header, &command.Delegate{Dir: dir}) != nil
+	})
+
+	// More directories are worth a longer wait, up to the time in which other kernels drop names that they have just
+	// used.
+	limit := min(time.Duration(len(free))*maxDelegateWait, wire.DentryLifetime+maxDelegateWait)
+	cleared, err := l.clearDirectories(ctx, e.Session, free, limit)
+	if err != nil {
+		return nil, err
+	}
+	res, err := l.cfg.Meta.Apply(ctx, &command.Entry{Header: e.Header, Cmd: &command.DelegateMany{Dirs: cleared}})
+	if err != nil {
+		return nil, err
+	}
+	if res.Errno != 0 {
+		return nil, res.Errno
+	}
+	cleared, err = l.clearDirectories(ctx, e.Session, cleared, maxDelegateWait)
+	if err != nil {
+		return nil, err
+	}
+
+	// All of dirs are examined, since an earlier attempt of this request may have obtained others than this one.
+	reply := &wire.MutateReply{}
+	var unusable []state.Blocker
+	err = l.term.Read(ctx, func(s *state.State) syscall.Errno {
+		for _, dir := range dirs {
+			found, held := s.FindDelegated(e.Session, dir)
+			if held && slices.Contains(cleared, dir) {
+				reply.Lookups = append(reply.Lookups, wire.LookupReply{Attr: found.Attr, Layout: found.Layout})
+			} else if held {
+				unusable = append(unusable, state.Blocker{Ino: dir, Dir: true, Session: e.Session})
+			}
+		}
+		return 0
+	})
+	l.sendStep(wire.StepReturn, unusable)
+	return reply, err
 }

@@ -30,6 +30,8 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 	switch m := e.Cmd.(type) {
 	case *command.Delegate:
 		return l.delegate(ctx, e, m)
+	case *command.DelegateMany:
+		return l.delegateMany(ctx, e, m.Dirs)
 	case *command.ReportWrites:
 		l.trimReports(m.Files)
 	case *command.Batch:

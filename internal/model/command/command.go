@@ -247,6 +247,10 @@ type OpenWrite struct {
 	// owns whatever the mode, as it could when it created it.
 	Reclaim bool
 	Gated   bool // as in [Create]
+
+	// With Truncate, Return is as in [WriteReport], and saves a report before the truncation. All writes under that
+	// delegation must have been reported.
+	Return uint64
 }
 
 // Access records when an inode was last read.
@@ -528,6 +532,7 @@ const (
 	KindEndFetch           Kind = 70
 	KindLockSource         Kind = 71
 	KindImportDir          Kind = 72
+	KindDelegateMany       Kind = 73
 )
 
 type kindInfo struct {
@@ -577,6 +582,7 @@ var kinds = [...]kindInfo{
 	KindUpdateAtimes:       {"updateatimes", func() Command { return new(UpdateAtimes) }, true},
 	KindDelegate:           {"delegate", func() Command { return new(Delegate) }, true},
 	KindRevokeDelegation:   {"revokedelegation", func() Command { return new(RevokeDelegation) }, false},
+	KindDelegateMany:       {"delegatemany", func() Command { return new(DelegateMany) }, true},
 	KindBatch:              {"batch", func() Command { return new(Batch) }, true},
 	KindReserveInos:        {"reserveinos", func() Command { return new(ReserveInos) }, true},
 	KindReturnDelegation:   {"returndelegation", func() Command { return new(ReturnDelegation) }, false},

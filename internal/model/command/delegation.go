@@ -13,6 +13,12 @@ type Delegate struct {
 	Shared bool // with other sessions: it covers only the names that the leader then reserves
 }
 
+// DelegateMany is like an exclusive [Delegate] of each directory, but skips those that cannot be delegated at once.
+type DelegateMany struct{ Dirs []posix.Ino }
+
+// MaxDelegateMany limits the directories of a [DelegateMany].
+const MaxDelegateMany = 256
+
 // ReturnDelegation ends the session's delegation of Dir. It is valid only within a [Batch].
 type ReturnDelegation struct{ Dir posix.Ino }
 
@@ -103,6 +109,9 @@ func (m *Delegate) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Dir)
 	c.Bool(&m.Shared)
 }
+
+// Code implements [codec.Message].
+func (m *DelegateMany) Code(c *codec.Coder) { codec.Slice(c, &m.Dirs, codec.Uint[posix.Ino]) }
 
 // Code implements [codec.Message].
 func (m *ReturnDelegation) Code(c *codec.Coder) { codec.Uint(c, &m.Dir) }

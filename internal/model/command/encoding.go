@@ -36,6 +36,7 @@ func (*ReturnDelegation) Kind() Kind   { return KindReturnDelegation }
 func (*RevokeDelegation) Kind() Kind   { return KindRevokeDelegation }
 func (*ReserveInos) Kind() Kind        { return KindReserveInos }
 func (*ReleaseInoRange) Kind() Kind    { return KindReleaseInoRange }
+func (*DelegateMany) Kind() Kind       { return KindDelegateMany }
 func (*Batch) Kind() Kind              { return KindBatch }
 func (*RecordLoss) Kind() Kind         { return KindRecordLoss }
 func (*ClearLoss) Kind() Kind          { return KindClearLoss }
@@ -157,6 +158,7 @@ func (m *OpenWrite) Code(c *codec.Coder) {
 	c.Bool(&m.Read)
 	c.Bool(&m.Truncate)
 	c.Bits(&m.Held, &m.Reclaim, &m.Gated)
+	codec.Uint(c, &m.Return)
 }
 
 // Code implements [codec.Message].

@@ -42,6 +42,7 @@ import (
 	"github.com/benchfs/benchfs/internal/mount/names"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -148,6 +149,16 @@ func (f *FS) invalidate(ino posix.Ino, name string) (finish func()) {
 		return func() {
 			for _, n := range nodes {
 				f.dentries.AwaitRemoval(n.id)
+			}
+		}
+	}
+
+	// These names have not changed, and invalidating them would disturb the processes that use them.
+	if name == session.AllNames {
+		return func() {
+			for _, n := range nodes {
+				n.Invalidate()
+				f.dentries.AwaitExpiry(n.id)
 			}
 		}
 	}

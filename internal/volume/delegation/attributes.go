@@ -173,6 +173,16 @@ func (d *Delegation) QueueChange(cmd command.Command, t posix.Time) {
 // IsExclusive reports whether an exclusive grant is in phase Held, so that [Delegation.EOF] is the file's size.
 func (d *Delegation) IsExclusive() bool { return d.Phase() == Held && d.grant.Exclusive }
 
+// StopIfReported stops an exclusive grant whose return needs no report, and returns its ID. Otherwise it returns 0. The
+// file must have no buffer.
+func (d *Delegation) StopIfReported() uint64 {
+	if !d.IsExclusive() || !d.IsClean() || d.active > 0 || d.appends.split != 0 {
+		return 0
+	}
+	d.stop(d.grant.ID)
+	return d.grant.ID
+}
+
 // MayEmpty reports whether the session can truncate the file to 0 bytes without the leader. The leader must take the
 // file for empty, so that no other client can know of its data. And one request must suffice, so that size recovery
 // finds either all of the data or none.

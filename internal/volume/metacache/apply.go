@@ -381,12 +381,7 @@ func (t *transaction) store(changes []state.Modification) {
 		t.storeInode(t.nodes[ino], t.partial.FindInode(ino).Attr)
 	}
 
-	switch t.op.Cmd.Kind() {
-	case command.KindUnlink:
-	case command.KindRename:
-		// The kernel keeps the TTLs of what moves, so a revocation of the new directory must wait for them too.
-		t.shareTTLs(paths[0].Dir, last.Dir)
-	default:
+	if kind := t.op.Cmd.Kind(); kind != command.KindUnlink && kind != command.KindRename {
 		t.Inode = subject.Inode
 		t.TTL.Attr = t.lend(subject, t.now)
 		if last.Path != "" {
@@ -461,13 +456,12 @@ func (t *transaction) storeInode(n *node, a posix.Attr) {
 	// A file that has moved stands or falls with its new directory. It counts as granted now, or an earlier revocation
 	// of that directory would make it invalid.
 	if a.Scope() != n.scope {
-		wasPrivate := t.isPrivate(n)
 		n.scope = a.Scope()
 		n.granted = t.clock
+		t.lend(n, t.now) // the kernel keeps its TTL
+
+		// The leader judges a late lock by the file's new directory, and would miss that we have lost the old one.
 		n.privateUnder = nil
-		if wasPrivate {
-			n.privateUnder = t.delegations[n.scope]
-		}
 	}
 }
 

@@ -63,10 +63,8 @@ type Cache struct {
 	releasedAt byName          // the reservation of the name ended
 	droppedAt  byInode[uint64] // the directory was revoked together with its files
 
-	// These say when the last TTL that the kernel has been given ends. kernelUntil covers a directory's entries and
-	// files.
-	kernelUntil byInode[time.Duration]
-	dirsUntil   time.Duration // covers the attributes of all directories
+	kernelUntil time.Duration        // end of the last TTL that the kernel has been given
+	loans       map[posix.Ino]*loans // by directory
 }
 
 // byInode holds a value that only grows for each inode, in constant space. Changes must be remembered for inodes
@@ -113,6 +111,7 @@ func New(memory int64) *Cache {
 	inodes := int(min(max(resources.Divide(memory).MetadataCache/bytesPerInode, minInodeLimit), maxInodeLimit))
 	return &Cache{
 		maxInodes: inodes, maxNames: namesPerInode * inodes, partial: state.NewPartial(),
+		loans: map[posix.Ino]*loans{},
 		start: time.Now(), lag: maxLag, unsealed: unsealed{names: map[command.At]bool{}, created: map[posix.Ino]bool{}},
 		nodes: map[posix.Ino]*node{}, delegations: map[posix.Ino]*delegation{}, removals: map[posix.Ino]int{},
 	}
@@ -145,6 +144,7 @@ func (c *Cache) tick() uint64 {
 func (c *Cache) Renew(sent time.Time, lease time.Duration, term uint64) (ended []posix.Ino) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	c.pruneLoans()
 	if term > c.term {
 		// A new leader does not know what we cache, and would never revoke it.
 		c.term = term
@@ -253,30 +253,15 @@ func (c *Cache) findMode(ino posix.Ino, now time.Duration) *node {
 	return nil
 }
 
-// lend returns how long the kernel may cache what a valid node says. It records the end of that time, so that a
-// revocation of the node's whole directory can wait for it.
-func (c *Cache) lend(n *node, now time.Duration) time.Duration {
-	last := c.kernelUntil.of(n.scope)
-	*last = max(*last, c.validUntil)
-	return c.validUntil - now
-}
-
 // lendAttr is like lend for attributes. It returns false if they are not usable.
 func (c *Cache) lendAttr(n *node, now time.Duration) (time.Duration, bool) {
 	switch {
 	case n == nil, !n.hasAttr && now >= n.lagUntil, c.isInodeChanging(n):
 		return 0, false
-	case n.dir == nil:
+	case n.hasAttr:
 		return c.lend(n, now), true
 	}
-
-	// A directory's own attributes are not recorded in kernelUntil, because a single notification removes them from
-	// the kernel. So another client's delegation need not wait for mounts that have merely seen the directory.
-	c.dirsUntil = max(c.dirsUntil, c.validUntil)
-	if n.hasAttr {
-		return c.validUntil - now, true
-	}
-	return min(c.validUntil, n.lagUntil) - now, true
+	return min(c.lend(n, now), n.lagUntil-now), true
 }
 
 // lendEntry is like lend for an entry of dir. When a capability is revoked although the name has not changed, we
@@ -341,8 +326,11 @@ func (c *Cache) Open(ino posix.Ino, open func(*Inode) bool) bool {
 	// handle and reports it to the leader before it is acknowledged.
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	n := c.findAttr(ino, c.now())
-	return n != nil && !c.mayBeRemoved(n) && open(&n.Inode)
+	n := c.findMode(ino, c.now())
+
+	// A directory is opened without its size and times, which would take a recall of all shares. SQLite opens its
+	// directory for each transaction.
+	return n != nil && (n.hasAttr || n.isContended()) && !c.mayBeRemoved(n) && open(&n.Inode)
 }
 
 // Update lets edit change an inode's cached attributes, if there are any, and discards them if it
@@ -420,8 +408,8 @@ func (c *Cache) drop(ino posix.Ino, name string, take wire.Caps) {
 }
 
 // Revoke applies a revocation of cached state. The caller must invalidate the kernel's copy of the attributes and
-// the name in r. If r takes more than those, such as all files of a directory, the kernel may keep the rest until
-// the returned time. Otherwise that time is zero.
+// the name in r. If r takes CapChildren, the same goes for all names of the directory and for [Cache.ListLentFiles], and
+// the kernel may keep further files until the returned time, unless that is zero.
 func (c *Cache) Revoke(r *wire.Revocation) (kernelExpiry time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -436,7 +424,10 @@ func (c *Cache) Revoke(r *wire.Revocation) (kernelExpiry time.Time) {
 
 		// One timestamp invalidates all files of the directory without a search for them; see isValid.
 		*c.droppedAt.of(r.Ino) = c.tick()
-		return c.toTime(*c.kernelUntil.of(r.Ino))
+		if l := c.loans[r.Ino]; l != nil && l.unlistedUntil != 0 {
+			return c.start.Add(l.unlistedUntil)
+		}
+		return time.Time{}
 	}
 
 	// The attributes of a contended directory may lag anyway. Dropping them for each changed name would make every
@@ -498,36 +489,6 @@ func (c *Cache) Evict(r *wire.Revocation) (ended []posix.Ino) {
 		}
 	}
 	return ended
-}
-
-// toTime converts the end of a timeout, which is 0 if there has been none.
-func (c *Cache) toTime(d time.Duration) time.Time {
-	if d == 0 {
-		return time.Time{}
-	}
-	return c.start.Add(d)
-}
-
-// KernelExpiry returns the time by which all TTLs have ended.
-func (c *Cache) KernelExpiry() time.Time {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.start.Add(max(slices.Max(c.kernelUntil[:]), c.dirsUntil))
-}
-
-// BeginMove must precede a rename between two directories, since the kernel keeps the TTLs of what moves.
-func (c *Cache) BeginMove(from, to posix.Ino) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.shareTTLs(from, to)
-}
-
-// shareTTLs makes a revocation of either directory wait for the TTLs that were lent in both.
-func (c *Cache) shareTTLs(dir, other posix.Ino) {
-	a := c.kernelUntil.of(dir)
-	b := c.kernelUntil.of(other)
-	*a = max(*a, *b)
-	*b = *a
 }
 
 // add inserts an empty node, in place of any earlier one.

@@ -12,17 +12,10 @@ import (
 // takes one per new directory. It is twice the number of operations that a mount queues.
 const MaxDelegations = 8192
 
-// maxRemovalAhead bounds how far [Cache.RecordRmdir] gets ahead, in subdirectories. Each wrong guess costs a commit,
-// and takes a directory out of other mounts' caches.
-const maxRemovalAhead = 16
-
 type delegation struct {
 	layout   placement.Layout // of new files
 	share    *share           // nil if it is exclusive
 	lastUsed time.Duration    // time of the last mutation
-
-	rmdirs  int         // calls of [Cache.RecordRmdir]
-	subdirs []posix.Ino // those that RecordRmdir has yet to return, in the order of their names
 }
 
 // AddDelegation records the result of a [command.Delegate]. It returns false if the delegation cannot
@@ -61,6 +54,12 @@ func (c *Cache) AddDelegation(t Ticket, res *command.Result) bool {
 	n.hasAttr = true
 	n.hasMode = true
 	n.contended = false
+
+	// An empty directory needs no listing.
+	if n.Attr.Size == 0 && !n.Attr.IsAttachedReadOnly() {
+		c.markUpdated(n.dir, "")
+		n.dir.complete = true
+	}
 	return true
 }
 
@@ -114,44 +113,4 @@ func (c *Cache) Delegations() int {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return len(c.delegations)
-}
-
-// RecordRmdir notes that a subdirectory of dir has been removed, and returns those that a recursive removal would
-// need soon. Like readahead it starts small, so that a wrong guess costs little. It returns none unless dir has
-// been listed: rm -r a/b ends with an rmdir in a, but neither lists a nor removes b's siblings.
-func (c *Cache) RecordRmdir(dir posix.Ino) (next []posix.Ino) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	d := c.delegations[dir]
-	n := c.find(dir, c.now())
-	if !c.isExclusive(dir) || n == nil || n.dir == nil || !n.dir.complete {
-		return nil
-	}
-
-	// The order is fixed at the first rmdir, since each removal discards the sorted list. It is the order of our
-	// listings, which rm -r follows.
-	d.rmdirs++
-	if d.rmdirs == 1 {
-		c.sortEntries(n.dir)
-		for _, e := range n.dir.sorted {
-			if e.Type.IsDir() {
-				d.subdirs = append(d.subdirs, e.Ino)
-			}
-		}
-	}
-
-	// The lead grows by two with each removal, until it reaches maxRemovalAhead.
-	count := 1 // replaces the one that is gone
-	if d.rmdirs <= maxRemovalAhead/2 {
-		count += 2
-	}
-	count = min(count, len(d.subdirs))
-	for _, ino := range d.subdirs[:count] {
-		// A subdirectory without a node has been removed already, or evicted.
-		if c.delegations[ino] == nil && c.nodes[ino] != nil {
-			next = append(next, ino)
-		}
-	}
-	d.subdirs = d.subdirs[count:]
-	return next
 }

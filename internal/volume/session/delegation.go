@@ -54,7 +54,7 @@ type Delegations struct {
 	*core
 	cache    *metacache.Cache
 	queue    *Queue
-	mutate   func(context.Context, *posix.Cred, command.Command) (command.Result, error)
+	mutate   func(context.Context, time.Duration, *posix.Cred, command.Command) (wire.MutateReply, error)
 	requests sync.Map // by directory, a channel that is closed when the request for its delegation ends
 
 	// The inode numbers [nextIno, endIno) are reserved and unused. Guarded by queue.mu, because they must be committed
@@ -176,12 +176,43 @@ func (d *Delegations) prune() {
 	}
 }
 
-// AcquireAhead follows an rmdir in parent. It requests delegations in the background, so that a
-// recursive removal does not wait for a commit in each subdirectory.
-func (d *Delegations) AcquireAhead(parent posix.Ino) {
-	for _, dir := range d.cache.RecordRmdir(parent) {
-		d.env.Tasks.Go(func() { d.Acquire(d.Ctx, dir) })
+// AcquireMany requests the exclusive delegations of up to [command.MaxDelegateMany] directories that no call needs yet,
+// and returns those that it has got.
+func (d *Delegations) AcquireMany(ctx context.Context, dirs []posix.Ino) (granted []posix.Ino) {
+	// As in request, a thread that needs one of the directories waits for this reply.
+	done := make(chan struct{})
+	defer close(done)
+	var wanted []posix.Ino
+	for _, dir := range dirs {
+		if !d.Wants(dir) || !d.cache.MayAddDelegation(dir) || d.cache.IsHeld(dir) || d.cache.HasShare(dir) {
+			continue
+		}
+		if _, found := d.requests.LoadOrStore(dir, done); !found {
+			defer d.requests.Delete(dir)
+			wanted = append(wanted, dir)
+		}
 	}
+	if wanted == nil {
+		return nil
+	}
+
+	ticket := d.cache.Begin()
+	reply, err := d.mutate(ctx, ProbeTimeout, &posix.Cred{}, &command.DelegateMany{Dirs: wanted})
+	if err != nil {
+		// The leader may have granted them, and nothing else would return them.
+		for _, dir := range wanted {
+			d.returnDelegation(dir)
+		}
+		return nil
+	}
+	for _, r := range reply.Lookups {
+		if d.cache.AddDelegation(ticket, &command.Result{Attr: r.Attr, Layout: r.Layout}) {
+			granted = append(granted, r.Attr.Ino)
+		} else {
+			d.returnDelegation(r.Attr.Ino)
+		}
+	}
+	return granted
 }
 
 // Acquire requests the delegation of dir, unless that is unlikely to pay off. If a request is
@@ -275,6 +306,9 @@ func (d *Delegations) beginRecall(at command.At) (finish func(context.Context) e
 		if shared {
 			d.backOff(command.Delegate{Dir: at.Dir, Shared: true}, refusalBackoff)
 		}
+
+		// The parts of the tree in which we have stopped working go back with the same commit.
+		d.queue.returnDelegations(func() []posix.Ino { return d.cache.EndIdleBelow(at.Dir, maxCommitDelay) })
 		return d.BeginReturn(at.Dir)
 	}
 
@@ -309,8 +343,8 @@ func (d *Delegations) request(
 	// A recall travels on the stream and can overtake this reply. The ticket lets add notice that, so that we never
 	// use a delegation that we have already given back.
 	ticket := d.cache.Begin()
-	res, err := d.mutate(ctx, &posix.Cred{}, new(request))
-	if err == nil && add(ticket, &res) {
+	res, err := d.mutate(ctx, d.env.Cluster.Timeout, &posix.Cred{}, new(request))
+	if err == nil && add(ticket, &res.Result) {
 		return true
 	}
 	d.log.Debug("directory delegation not granted; mutations remain synchronous", zap.Uint64("ino", uint64(dir)),
@@ -374,7 +408,7 @@ func (d *Delegations) Predict(
 		// keeps other threads from reserving a second range meanwhile; their creates are synchronous.
 		d.reserving = true
 		q.mu.Unlock()
-		res, err := d.mutate(ctx, &posix.Cred{}, &command.ReserveInos{})
+		res, err := d.mutate(ctx, d.env.Cluster.Timeout, &posix.Cred{}, &command.ReserveInos{})
 		q.mu.Lock()
 		d.reserving = false
 

@@ -528,8 +528,8 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 			}
 		}
 
-		// The kernel is notified of one inode or name at a time. What a revocation takes wholesale, such as all
-		// files of a directory, stays in the kernel until the TTLs that we have given out have ended.
+		// The kernel is notified of one inode or name at a time. What a revocation takes wholesale, such as a
+		// range of inodes, stays in the kernel until the TTLs that we have given out have ended.
 		left := time.Until(kernelExpiry.Add(kernelSlack))
 		if left > 0 && !backoff.Sleep(ctx, left) {
 			return ctx.Err()
@@ -540,10 +540,26 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 
 // beginInvalidate passes r to the mount's [Invalidator], if there is one.
 func (s *Session) beginInvalidate(r *wire.Revocation) (finish func()) {
-	if begin := s.env.Invalidate.Load(); begin != nil && r.Ino != 0 {
+	begin := s.env.Invalidate.Load()
+	if begin == nil || r.Ino == 0 {
+		return nil
+	}
+	if !r.Take.Has(wire.CapChildren) {
 		return (*begin)(r.Ino, r.Name)
 	}
-	return nil
+
+	// There may be thousands of files, which must not hold up the stream.
+	return func() {
+		rest := []func(){(*begin)(r.Ino, AllNames)}
+		for _, ino := range s.Cache.ListLentFiles(r.Ino) {
+			rest = append(rest, (*begin)(ino, ""))
+		}
+		for _, finish := range rest {
+			if finish != nil {
+				finish()
+			}
+		}
+	}
 }
 
 // ackQueue gathers completed revocations, so that most need no RPC of their own.

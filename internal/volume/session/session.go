@@ -27,6 +27,9 @@ import (
 // block. finish does the part that may block, possibly concurrently with other calls, and is nil if there is none.
 type Invalidator = func(ino posix.Ino, name string) (finish func())
 
+// AllNames stands for all entries of a directory in a call of an [Invalidator]. No entry has this name.
+const AllNames = "/all"
+
 // Env is what the successive sessions of a client share. The caller sets the first eight fields.
 type Env struct {
 	Cluster     *route.Cluster
@@ -88,7 +91,7 @@ func New(env *Env, id uint64, writers Writers) *Session {
 	s := &Session{core: c, writers: writers, Opens: newReadOpens(), Cache: metacache.New(resources.Memory())}
 	s.Queue = newQueue(c, s.commit, s.Cache)
 	s.Stream = &Stream{core: c, begin: s.beginRevocation}
-	s.Dirs = &Delegations{core: c, cache: s.Cache, queue: s.Queue, mutate: s.Mutate}
+	s.Dirs = &Delegations{core: c, cache: s.Cache, queue: s.Queue, mutate: s.MutateWithin}
 	s.Dirs.demand = newDirDemand()
 	s.atimes.last = map[posix.Ino]posix.Time{}
 	s.Reclaimed = make(chan struct{})

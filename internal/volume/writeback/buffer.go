@@ -78,7 +78,7 @@ type Buffer struct {
 	stranded bool          // a batch has failed and the sink has not resumed; all batches are then sealed
 	lost     bool          // it is being discarded, so its writes no longer count toward the size; implies stranded
 	retired  bool          // it has left its table, and nothing would flush a further write
-	running  bool          // run has started, or FlushForClose is going to start it
+	running  bool          // run has started, or FlushInline is going to start it
 }
 
 // Open starts the buffer of a file that has none. The caller must serialize its calls for one file, and add a write.
@@ -253,13 +253,16 @@ func (b *Buffer) Flush(ctx context.Context) error { return b.await(ctx, b.seal(f
 // maxInlineBytes is the largest buffer for which waking two threads is a noticeable part of a flush.
 const maxInlineBytes = 256 << 10
 
-// FlushForClose is like Flush, but sends a small buffer on the caller's goroutine, until ctx ends.
-func (b *Buffer) FlushForClose(ctx context.Context) error {
+// FlushInline is like Flush, but sends a small buffer on the caller's goroutine, until ctx ends.
+func (b *Buffer) FlushInline(ctx context.Context) error { return b.flushInline(ctx, false) }
+
+// flushInline implements FlushInline. sync is as for seal.
+func (b *Buffer) flushInline(ctx context.Context, sync bool) error {
 	// For a small file, handing the batch to run and being woken by it would add two thread switches to a single
 	// RPC. Claiming it makes us the flusher, so each path below must either empty the buffer or start run.
-	batch := b.claimSmallBatch()
+	batch := b.claimSmallBatch(sync)
 	if batch == nil {
-		return b.Flush(ctx)
+		return b.await(ctx, b.seal(sync))
 	}
 	m := b.Sink.Begin()
 	if m == nil {
@@ -288,7 +291,7 @@ func (b *Buffer) FlushForClose(ctx context.Context) error {
 }
 
 // claimSmallBatch seals the only batch without starting run, if it takes one request. Otherwise it returns nil.
-func (b *Buffer) claimSmallBatch() *writeBatch {
+func (b *Buffer) claimSmallBatch(sync bool) *writeBatch {
 	if b == nil {
 		return nil
 	}
@@ -299,6 +302,7 @@ func (b *Buffer) claimSmallBatch() *writeBatch {
 		return nil
 	}
 	b.running = true
+	b.batches[0].sync = sync
 	b.sealLocked()
 	return b.batches[0]
 }
@@ -306,7 +310,7 @@ func (b *Buffer) claimSmallBatch() *writeBatch {
 // FlushForSync is like Flush before an fsync. If nothing else is dirty and a single request remains, it asks the
 // targets to sync that, which saves a round trip.
 func (b *Buffer) FlushForSync(ctx context.Context, otherDirty bool) error {
-	return b.await(ctx, b.seal(!otherDirty))
+	return b.flushInline(ctx, !otherDirty)
 }
 
 // StartFlush is like Flush, but returns a channel that is closed at its end, or nil if there is nothing to flush.
@@ -370,7 +374,7 @@ func (b *Buffer) findOldest() *writeBatch {
 }
 
 // run flushes batches as they are sealed, until the buffer is empty. The arguments are nil unless it takes over
-// from FlushForClose: resumed is an attempt for the oldest batch that must be continued, and err the failure of
+// from FlushInline: resumed is an attempt for the oldest batch that must be continued, and err the failure of
 // one.
 func (b *Buffer) run(resumed Attempt, err error) {
 	for r := route.NewRetry(route.Forever); ; {

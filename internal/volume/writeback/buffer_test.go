@@ -215,7 +215,7 @@ func TestBufferMatchesModel(t *testing.T) {
 				"write again": m.write,
 				"flush":       m.flush,
 				"close": func(t *rapid.T) {
-					if err := m.table.Find(ino).FlushForClose(context.Background()); err != nil {
+					if err := m.table.Find(ino).FlushInline(context.Background()); err != nil {
 						t.Fatal(err)
 					}
 				},
