@@ -3,6 +3,7 @@ package jobreport
 import (
 	"cmp"
 	"fmt"
+	"path"
 	"slices"
 	"strings"
 
@@ -109,10 +110,21 @@ func explainMetadata(f facts) (evidence, advice string) {
 	for _, s := range f.mount.Timeline {
 		requests += s.Metadata
 	}
+	advice = "Use fewer and larger files, such as tar shards or HDF5, and keep them open."
+	if f.isInSharedDirectory() {
+		advice += " Give each node its own output directory, and do not poll files that other nodes are changing."
+	}
 	return fmt.Sprintf("%s made %s to find, list, open or change files.",
-			f.mount.node, formatPlural(requests, "request")),
-		"Use fewer and larger files, such as tar shards or HDF5, and keep them open. Give each node its own " +
-			"output directory, and do not poll files that other nodes are changing."
+		f.mount.node, formatPlural(requests, "request")), advice
+}
+
+// isInSharedDirectory reports whether several nodes have been busy in the directory of any of the finding's paths.
+func (f facts) isInSharedDirectory() bool {
+	return slices.ContainsFunc(f.report.Directories, func(dir Entry) bool {
+		// A final slash makes path.Dir return the directory itself.
+		isIn := func(where string) bool { return path.Dir(where) == path.Clean(dir.Path) }
+		return dir.Nodes > 1 && slices.ContainsFunc(f.where, isIn)
+	})
 }
 
 func explainCopying(f facts) (evidence, advice string) {

@@ -175,3 +175,18 @@ func TestReportWithGapsIsInconclusive(t *testing.T) {
 		}
 	}
 }
+
+func TestAdviceOnDirectoriesNeedsSeveralNodes(t *testing.T) {
+	for _, tt := range []struct {
+		nodes int
+		where string
+		want  bool
+	}{{1, "/out/", false}, {2, "/out/", true}, {2, "/out/file", true}, {2, "/other/", false}} {
+		r := &Report{Directories: []Entry{{Path: "/out", Nodes: tt.nodes}}}
+		f := facts{report: r, mount: mount{Profile: &ioprofile.Profile{}}, where: []string{tt.where}}
+		_, advice := explainMetadata(f)
+		if strings.Contains(advice, "its own") != tt.want {
+			t.Errorf("%+v: %s", tt, advice)
+		}
+	}
+}

@@ -88,6 +88,10 @@ func (r *Report) WriteText(w io.Writer) error {
 		writeWrapped(&b, "   ", f.Evidence)
 		writeWrapped(&b, "   Advice: ", f.Advice)
 	}
+	if len(r.Findings) > 0 {
+		b.WriteString("Not counted as waiting: the time that requests spend in the kernel, and the CPU\n" +
+			"time that BenchFS uses in the background. Both matter most for small requests.\n")
+	}
 	for _, note := range r.Notes {
 		writeWrapped(&b, "Note: ", note)
 	}
