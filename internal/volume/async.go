@@ -151,6 +151,9 @@ const dirsPerTree = 8
 // takeOver gets the delegations and listings of some trees that are about to be removed, with two requests per level.
 // Errors are left to the calls that follow.
 func (s *sessionState) takeOver(ctx context.Context, level []posix.Ino) {
+	// The caller's rmdir has succeeded, and its kernel has the parent locked, so an outage must not keep us here.
+	ctx, cancel := context.WithTimeout(ctx, session.ProbeTimeout)
+	defer cancel()
 	for budget := dirsPerTree * len(level); budget > 0 && len(level) > 0; {
 		level = level[:min(len(level), budget, command.MaxDelegateMany)]
 		budget -= len(level)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"os"
 	"slices"
@@ -22,6 +23,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/test/campaigns/simulate"
 	"github.com/benchfs/benchfs/test/support/tier"
@@ -57,6 +59,11 @@ func newMount(t *testing.T, c *simulate.Cluster, name string, exact bool) *mount
 			<-*unlocked
 		}
 		m.forget(command.At{Dir: ino}, command.At{Dir: ino, Path: name})
+		if name == session.WholeDirectory {
+			m.mu.Lock()
+			defer m.mu.Unlock()
+			maps.DeleteFunc(m.cached, func(at command.At, _ kernelEntry) bool { return at.Dir == ino })
+		}
 	}
 	m.EnableLeases(func(ino posix.Ino, name string) func() { return func() { invalidate(ino, name) } }, exact)
 	return m
@@ -108,10 +115,8 @@ func (m *mount) mutate(cmd command.Command) error {
 	for _, at := range paths {
 		defer m.forget(command.At{Dir: m.fetch(at).Ino}, command.At{Dir: at.Dir}, at)
 	}
-	if cmd.Kind() != command.KindLink {
-		if _, err := m.MutateAsync(m.t.Context(), asRoot, cmd); err == nil {
-			return nil
-		}
+	if _, err := m.MutateAsync(m.t.Context(), asRoot, cmd); err != volume.ErrMustCommit {
+		return err
 	}
 	_, err := m.Mutate(m.t.Context(), root, cmd)
 	return err

@@ -569,7 +569,7 @@ func (h *Handle) Truncate(ctx context.Context, size int64) error {
 	if done, err := h.tryExtend(ctx, size); done || err != nil {
 		return err
 	}
-	if size == 0 && h.mayResizeLocally() {
+	if size == 0 && h.hasPlainGrant() {
 		if err := h.emptyByOpen(ctx); !IsErrno(err, syscall.EACCES) {
 			return err
 		}

@@ -13,10 +13,11 @@ import (
 
 // A truncation normally begins a new generation of the file, so that readers, snapshots and delayed writes can tell
 // the old data from the new. That needs the leader. This file has the two cases that discard nothing which any of them
-// can know of: extending a file, and emptying one whose data has not been reported yet.
+// can know of: extending a file, and emptying one whose data has not been reported yet. It also has two ways to make
+// the other cases cheaper: returnForTruncation and emptyByOpen.
 
-// mayResizeLocally reports whether the handle may change the file's size without waiting for the leader.
-func (h *Handle) mayResizeLocally() bool {
+// hasPlainGrant reports whether a truncation through the handle may take one of this file's shortcuts.
+func (h *Handle) hasPlainGrant() bool {
 	b := h.binding.Load()
 	isSynchronous := h.flag&syscall.O_DSYNC != 0 || !h.sessions.buffers.Enabled.Load()
 	isLimited := b.s.HasQuotas.Load() || h.account.IsLimited()
@@ -27,7 +28,7 @@ func (h *Handle) mayResizeLocally() bool {
 
 // tryExtend queues a truncation to size bytes, if that does not shrink the file and its directory is delegated.
 func (h *Handle) tryExtend(ctx context.Context, size int64) (done bool, err error) {
-	if !h.mayResizeLocally() || !h.binding.Load().s.Cache.IsHeld(h.attr.Ino) {
+	if !h.hasPlainGrant() || !h.binding.Load().s.Cache.IsHeld(h.attr.Ino) {
 		return false, nil
 	}
 	accounted := h.account.BeginUnlimited()
@@ -59,7 +60,7 @@ func (h *Handle) queueExtension(ctx context.Context, m *mutation, size int64) bo
 // tryEmpty implements O_TRUNC within [Volume.OpenCached], for a file that this client has only just written. If it
 // returns false, the caller must have the leader truncate the file, which also reports any error.
 func (h *Handle) tryEmpty(ctx context.Context) (done bool) {
-	if !h.mayResizeLocally() {
+	if !h.hasPlainGrant() {
 		return false
 	}
 	err := h.modify(ctx, command.AcquireWrite{Exclusive: true}, nil, func(m *mutation) error {
@@ -110,35 +111,46 @@ func (h *Handle) shrinkLocked(m *mutation) bool {
 
 // returnForTruncation gives back the session's write delegation on the file that cmd truncates by its inode number, if
 // any. The leader would otherwise recall it, which takes longer, and looks like another client's use of the file.
+// It may set the field Return of an open.
 func (s *sessionState) returnForTruncation(ctx context.Context, cmd command.Command) {
-	var at command.At
-	if c, ok := cmd.(*command.SetAttr); ok && c.Mask&command.SetSize != 0 {
-		at = c.At
-	}
 	open, _ := cmd.(*command.OpenWrite)
-	if open != nil && open.Truncate {
-		at = open.At
-	}
-	w, _ := s.writers.find(at.Dir, 0)
-	if w == nil {
+	set, _ := cmd.(*command.SetAttr)
+	truncates := open != nil && open.Truncate || set != nil && set.Mask&command.SetSize != 0
+	if !truncates {
 		return
 	}
-	w.update(func() {
-		if open != nil && s.buffers.Find(w.ino) == nil {
-			open.Return = w.state.StopIfReported()
-		}
-	})
-	if locked(w, w.state.IsExclusive) {
-		w.publish(ctx)
+	w, _ := s.writers.find(command.Paths(cmd)[0].Dir, 0)
+	if w == nil || !locked(w, w.state.IsExclusive) {
+		return
 	}
+
+	// An open can carry the return, if there is nothing else to report.
+	if open != nil {
+		w.update(func() {
+			if s.buffers.Find(w.ino) == nil {
+				open.Return = w.state.StopIfReported()
+			}
+		})
+		if open.Return != 0 {
+			return
+		}
+	}
+	w.publish(ctx)
 }
 
 // emptyByOpen truncates the file to 0 bytes with the command of O_TRUNC, which also exchanges the write delegation for
 // one of the new generation. That saves two of five commits per transaction for SQLite's journal_mode=TRUNCATE. It
 // returns EACCES if the file's mode no longer permits an open.
 func (h *Handle) emptyByOpen(ctx context.Context) (err error) {
+	if err := h.checkCommitted(ctx); err != nil {
+		return err
+	}
 	accounted := h.account.BeginUnlimited()
-	defer func() { accounted.End(0, 0, err) }()
+	defer func() {
+		if !IsErrno(err, syscall.EACCES) { // the caller's second attempt is counted instead
+			accounted.End(0, 0, err)
+		}
+	}()
 	return h.withBinding(ctx, func(b *binding) error {
 		open := &command.OpenWrite{At: command.At{Dir: h.attr.Ino}, Truncate: true}
 		surplus, res, err := b.s.openWriter(ctx, h.cred, open)

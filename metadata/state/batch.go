@@ -143,8 +143,8 @@ func (c *applier) checkOp(batch []command.Op) syscall.Errno {
 	return 0
 }
 
-// isTransientLock reports whether batch both creates the file of l and ends by releasing all locks of l's owner on it, as
-// when HDF5 writes a small file. No other client can have locked that file. One may have locked another of the same
+// isTransientLock reports whether batch both creates the file of l and ends by releasing all locks of l's owner on it,
+// as when HDF5 writes a small file. No other client can have locked that file. One may have locked another of the same
 // name, but the sender has changed nothing under l that the checks of late operations would let override its work.
 func isTransientLock(batch []command.Op, l *command.Lock) bool {
 	created := false

@@ -109,8 +109,8 @@ func (c *applier) truncate(n *inode, size int64) {
 			c.purgeDirtyMarkers(n.Ino)
 		}
 	} else {
-		// A queued extension comes from that very holder, whose buffered writes have followed it. Like a report, it must
-		// not pass for another client's change; see isUntouched.
+		// A queued extension comes from that very holder, whose buffered writes have followed it. Like a report, it
+		// must not pass for another client's change; see isUntouched.
 		c.sess.reportedAt = c.version
 	}
 

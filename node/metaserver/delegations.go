@@ -187,9 +187,8 @@ func (l *leader) delegateMany(ctx context.Context, e *command.Entry, dirs []posi
 	if len(dirs) > command.MaxDelegateMany {
 		return nil, syscall.EINVAL
 	}
-	free := slices.DeleteFunc(slices.Clone(dirs), func(dir posix.Ino) bool {
-		return l.checkDelegate(ctx, e.Header, &command.Delegate{Dir: dir}) != nil
-	})
+	isRefused := func(dir posix.Ino) bool { return l.checkDelegate(ctx, e.Header, &command.Delegate{Dir: dir}) != nil }
+	free := slices.DeleteFunc(slices.Clone(dirs), isRefused)
 
 	// More directories are worth a longer wait, up to the time in which other kernels drop names that they have just
 	// used.
@@ -198,6 +197,9 @@ func (l *leader) delegateMany(ctx context.Context, e *command.Entry, dirs []posi
 	if err != nil {
 		return nil, err
 	}
+
+	// A snapshot may have closed its gate during the wait.
+	cleared = slices.DeleteFunc(cleared, isRefused)
 	res, err := l.cfg.Meta.Apply(ctx, &command.Entry{Header: e.Header, Cmd: &command.DelegateMany{Dirs: cleared}})
 	if err != nil {
 		return nil, err

@@ -126,7 +126,7 @@ func confirm(got wire.Caps, a, now *posix.Attr) wire.Caps {
 
 // grantPage sets the capabilities of a listing, and marks the attributes that may be out of date.
 func (g *granter) grantPage(r *wire.ReadDirRequest, reply *wire.ReadDirReply) {
-	// One record on the directory ([caps.Table.Cover]) stands for all files whose only link is here, so that
+	// One record on the directory ([caps.Table.Cover]) stands for all files whose links are all here, so that
 	// listing a huge directory does not fill the table. Subdirectories and files with hard links need records of
 	// their own.
 	reply.DirCaps = g.grantDir(r.Dir, wire.CapChildren|wire.CapRead)

@@ -39,6 +39,7 @@ var cliffExceptions = map[string]struct {
 	"unlink locked file":      {2, "the file is in no directory, so its unlock is not queued"},
 	"link across directories": {2, "no delegation covers a file with links in two directories"},
 	"lock conflict":           {5, "the leader decides conflicts, and the file is not private afterwards"},
+	"lock moved file":         {3, "the leader could not tell whether a late lock was overtaken in the old directory"},
 	"name too long":           {2, "the cache leaves invalid names to the leader"},
 }
 

@@ -122,7 +122,10 @@ func TestRemovalRequestsDelegationsAhead(t *testing.T) {
 	}
 	dir := c.MountForeground().Dir
 	time.Sleep(time.Second) // what another session has just modified is not delegated
-	requests := func() int { return countRPCs(c, "meta.delegate")["meta.delegate"] }
+	requests := func() int {
+		counts := countRPCs(c, "meta.delegate")
+		return counts["meta.delegate"] + counts["meta.delegatemany"]
+	}
 
 	mustSucceed(t, exec.Command("rm", "-r", dir+"/top/00").Run())
 	if n := requests(); n > 12 {
@@ -134,13 +137,12 @@ func TestRemovalRequestsDelegationsAhead(t *testing.T) {
 	for i := range 8 {
 		mustSucceed(t, err, syscall.Rmdir(fmt.Sprintf("%s/wide/%02d", dir, i)))
 	}
-	waitFor(t, "requests for directories that the mount has not reached", func() bool { return requests()-before > 12 })
+	if n := requests() - before; n == 0 || n >= 8 {
+		t.Errorf("%d requests for 8 removals, want a few batches", n)
+	}
 	mustSucceed(t, fsys.WriteFile("/wide/10/f", nil, 0o644))
 	if err := syscall.Rmdir(dir + "/wide/10"); err != syscall.ENOTEMPTY {
 		t.Errorf("rmdir after another client's create: %v", err)
-	}
-	if n := requests() - before; n > 30 {
-		t.Errorf("%d requests after 8 removals", n)
 	}
 }
 

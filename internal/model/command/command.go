@@ -287,7 +287,7 @@ type CreateMany struct {
 func Paths(cmd Command) []At {
 	// A command that is missing here would not wait for a mount's delegation, and so could overtake operations
 	// which that mount has acknowledged but not yet committed. Commands on open files, locks and the cluster
-	// resolve no names.
+	// resolve no names. DelegateMany skips the directories for which it would have to wait.
 	//
 	// Three more refer to inodes, but need not wait. SetQuota concerns a whole tree, whose delegations the leader
 	// recalls after the commit, when no new ones can be granted. TrackTree only starts a counter, which operations

@@ -142,7 +142,8 @@ func (f *FS) OnUnmount() {
 }
 
 // invalidate handles a lease recall of the attributes of ino and, if name is set, of that dentry in it. It must not
-// block, and so returns any work that may as finish, which the caller runs in a goroutine.
+// block, and so returns any work that may as finish, which the caller runs in a goroutine. name can also be
+// [wire.OwnRemovals] or [session.WholeDirectory].
 func (f *FS) invalidate(ino posix.Ino, name string) (finish func()) {
 	nodes := f.inodes.listNodes(ino)
 	if name == wire.OwnRemovals {
@@ -154,7 +155,7 @@ func (f *FS) invalidate(ino posix.Ino, name string) (finish func()) {
 	}
 
 	// These names have not changed, and invalidating them would disturb the processes that use them.
-	if name == session.AllNames {
+	if name == session.WholeDirectory {
 		return func() {
 			for _, n := range nodes {
 				n.Invalidate()

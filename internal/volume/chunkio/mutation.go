@@ -210,7 +210,8 @@ func (m *Mutation) EmptyFirstChunk(ctx context.Context, size int64) error {
 	defer f.markDirty(0)
 	send := func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
 		return rpc.Call(ctx, f.c.cluster.RPC, c.addr, wire.PunchChunk, &wire.PunchChunkRequest{
-			ChunkAddr: c.at, RequestID: c.id, Token: m.Token, UnderLock: m.Guard.IsUnderLock(), Len: size, Truncate: true,
+			ChunkAddr: c.at, RequestID: c.id, Token: m.Token, UnderLock: m.Guard.IsUnderLock(),
+			Len: size, Truncate: true,
 		})
 	}
 	return m.apply(ctx, f, 0, []command.Range{{End: size}}, send)

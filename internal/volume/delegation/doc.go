@@ -32,7 +32,8 @@
 //	Draining, Returning --- a newer grant ------------------> Held
 //	Failed ---------------- a grant of a newer generation --> Held
 //
-// A grant is stopped by a recall, by the report of the last close, by a fenced request, or by news of a power failure.
+// A grant is stopped by a recall, by the report of the last close, by a truncation, by a fenced request, or by news of
+// a power failure.
 // A grant that has been overtaken by its own recall skips Held: it leads to Draining, Returning or None, depending on
 // how far that recall has come.
 //

@@ -33,8 +33,8 @@ func (t *Table) tryQueue(s *session.Session, d *delegation, o *lockOwner, r *loc
 // confirmForWrite commits the queued locks before a change of h, or of anything if h is nil.
 //
 // If this mount is cut off, the leader takes its directory by force, long before its session expires. Another client
-// can then get a lock that is still in our queue, and no fence would stop our writes under it. A private file is exempt,
-// since the other client cannot open that without fencing us.
+// can then get a lock that is still in our queue, and no fence would stop our writes under it. A private file is
+// exempt, since the other client cannot open that without fencing us.
 func (t *Table) confirmForWrite(ctx context.Context, s *session.Session, h File) error {
 	if !t.mayHaveQueued() || h != nil && s.Cache.IsPrivate(h.Ino()) {
 		return nil

@@ -248,7 +248,8 @@ func (t *transaction) prepare(place func(placement.Layout) placement.Layout) boo
 			return false
 		}
 
-		// A directory that is to be replaced needs its ancestors too, since the error depends on whether it is one of them.
+		// A directory that is to be replaced needs its ancestors too, since the error depends on whether it is one of
+		// them.
 		replacesDir := t.found[1] != nil && t.found[1].dir != nil
 		if (m.Flags&command.RenameExchange != 0 || replacesDir) && !t.prepareMove(t.found[1], m.New.Dir, m.Old.Dir) {
 			return false
@@ -328,7 +329,8 @@ func (t *transaction) listHeldAncestors(dir posix.Ino) (path []*node) {
 	return path
 }
 
-// mayAcknowledge reports whether the session may acknowledge the changes that the operation has made in the partial state.
+// mayAcknowledge reports whether the session may acknowledge the changes that the operation has made in the partial
+// state.
 func (t *transaction) mayAcknowledge(changes []state.Modification) bool {
 	for _, ino := range listChanged(changes) {
 		if ino != t.op.Ino && !t.covers(t.nodes[ino]) {
@@ -404,6 +406,9 @@ func (t *transaction) addCreated(dir posix.Ino) *node {
 	// The leader delegates a directory that a batch creates, and it is known to be empty. So a whole tree can be built
 	// without an RPC.
 	if n.dir != nil {
+		// A program that creates subdirectories, as for a lock, is not removing the whole tree.
+		t.delegations[dir].removal = nil
+
 		t.delegations[t.op.Ino] = &delegation{layout: t.delegations[dir].layout}
 		n.dir.complete = true
 		n.dir.changed = t.now
@@ -421,8 +426,8 @@ func (t *transaction) storeInode(n *node, a posix.Attr) {
 	t.Touched = append(t.Touched, a.Ino, n.scope)
 
 	if slices.Contains(t.shared, a.Ino) {
-		// The size of a shared directory lags, so it may never have counted a removed entry. The kernel takes a negative
-		// size for corruption, and fails all further use of the directory with EIO.
+		// The size of a shared directory lags, so it may never have counted a removed entry. The kernel takes a
+		// negative size for corruption, and fails all further use of the directory with EIO.
 		a.Size = max(a.Size, 0)
 	} else if a.Nlink == 0 {
 		t.remove(n)

@@ -65,6 +65,7 @@ type Cache struct {
 
 	kernelUntil time.Duration        // end of the last TTL that the kernel has been given
 	loans       map[posix.Ino]*loans // by directory
+	prunedAt    time.Duration        // see pruneLoans
 }
 
 // byInode holds a value that only grows for each inode, in constant space. Changes must be remembered for inodes
@@ -207,8 +208,8 @@ func (c *Cache) count(add func(delta int)) (undo func()) {
 
 // mayBeRemoved reports whether an unlink or rename in flight may remove the last link of n.
 func (c *Cache) mayBeRemoved(n *node) bool {
-	// The scope of a directory is itself, and a file that has had hard links has none. For those we cannot tell
-	// which directory has the link, so any removal counts.
+	// The scope of a directory is itself, and a file with links in several directories has none. For those we
+	// cannot tell which directory has the link, so any removal counts.
 	if n.dir != nil || n.scope == 0 {
 		return len(c.removals) > 0
 	}
@@ -408,8 +409,8 @@ func (c *Cache) drop(ino posix.Ino, name string, take wire.Caps) {
 }
 
 // Revoke applies a revocation of cached state. The caller must invalidate the kernel's copy of the attributes and
-// the name in r. If r takes CapChildren, the same goes for all names of the directory and for [Cache.ListLentFiles], and
-// the kernel may keep further files until the returned time, unless that is zero.
+// the name in r. If r takes CapChildren, the same goes for all names of the directory and for [Cache.ListLentFiles],
+// and the kernel may keep further files until the returned time, unless that is zero.
 func (c *Cache) Revoke(r *wire.Revocation) (kernelExpiry time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -16,6 +16,7 @@ type delegation struct {
 	layout   placement.Layout // of new files
 	share    *share           // nil if it is exclusive
 	lastUsed time.Duration    // time of the last mutation
+	removal  *removal         // nil until a subdirectory is removed
 }
 
 // AddDelegation records the result of a [command.Delegate]. It returns false if the delegation cannot

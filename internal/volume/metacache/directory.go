@@ -27,8 +27,6 @@ type directory struct {
 	above posix.Ino // where it was last seen; unlike parent, this may be out of date
 	used  bool      // a program has looked into it
 	walk  walk
-
-	removal *removal // nil until a subdirectory is removed
 }
 
 // entry is a dentry. The zero value means that the name does not exist.

@@ -16,17 +16,20 @@
 //   - A reply is stored only if its subject has not changed here since the [Ticket] that was taken before the request.
 //   - Contents are valid until they are revoked, but usable only during a lease. A mount that is cut off thus stops by
 //     itself, and an idle one keeps its cache without renewing anything.
-//   - No TTL that is lent to the kernel outlasts the lease. The latest is recorded per directory, so that a revocation
-//     of more than one name can wait for it.
+//   - No TTL that is lent to the kernel outlasts the lease. The files are recorded per directory, so that a
+//     revocation of the directory can invalidate them (loans.go).
 //   - A mutation is predicted only if it is certain to succeed at the leader with the same result.
 //
 // # Outline
 //
 // store.go stores replies, cache.go and directory.go serve and revoke them. An inode's scope is the directory whose
-// delegation would cover it: its own if it is one, or else that of its only link. [Cache.Apply] predicts a mutation
-// (predict.go), either under an exclusive delegation of the scope, or under a share of the directory and a reservation
-// of each name (share.go). scan.go guesses which files are read next; it affects only speed.
-// ahead.go guesses which directories come next.
+// delegation would cover it: its own if it is one, or else that of its links. [Cache.Apply] predicts a mutation by
+// running the state machine's code on the inodes that it names (apply.go). That needs either an exclusive delegation of
+// their scopes, or a share of the directory and a reservation of each name (share.go). private.go tells which files no
+// other client knows.
+//
+// Three files make guesses that affect only speed: scan.go which files are read next, ahead.go which directories are,
+// and takeover.go which directories will pass to another mount.
 //
 // Cache.mu guards everything. Exported methods take it, and nearly all others expect it to be held.
 package metacache

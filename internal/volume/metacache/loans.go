@@ -16,22 +16,17 @@ const maxLoans = 1 << 14
 // mount invalidates those. Waiting for their TTLs instead would keep another mount from getting the directory for
 // seconds. The record is kept apart from the nodes, which may be evicted sooner.
 type loans struct {
-	files map[posix.Ino]struct{}
-	until time.Duration // end of the last TTL
+	files map[posix.Ino]time.Duration // the end of each one's last TTL
 
 	// unlistedUntil is the end of the last TTL of a file that may be missing from files.
 	unlistedUntil time.Duration
 }
 
-// extendLoans returns the record of dir, which then lasts for the current lease.
-func (c *Cache) extendLoans(dir posix.Ino) *loans {
-	l := c.loans[dir]
-	if l == nil {
-		l = &loans{files: map[posix.Ino]struct{}{}}
-		c.loans[dir] = l
+func (c *Cache) ensureLoans(dir posix.Ino) *loans {
+	if c.loans[dir] == nil {
+		c.loans[dir] = &loans{files: map[posix.Ino]time.Duration{}}
 	}
-	l.until = max(l.until, c.kernelUntil)
-	return l
+	return c.loans[dir]
 }
 
 // lend returns how long the kernel may cache what a valid node says, and records that for a revocation.
@@ -40,31 +35,39 @@ func (c *Cache) lend(n *node, now time.Duration) time.Duration {
 
 	// The mount itself tracks a directory's dentries, and one notification removes the directory's attributes.
 	if n.dir == nil {
-		l := c.extendLoans(n.scope)
-		if len(l.files) < maxLoans {
-			l.files[n.Attr.Ino] = struct{}{}
+		l := c.ensureLoans(n.scope)
+		if len(l.files) < maxLoans || l.files[n.Attr.Ino] != 0 {
+			l.files[n.Attr.Ino] = c.kernelUntil
 		} else {
-			l.unlistedUntil = l.until
+			l.unlistedUntil = c.kernelUntil
 		}
 	}
 	return c.validUntil - now
 }
 
-// BeginMove must precede a synchronous rename. The kernel keeps the TTL of the file that moves, and only the leader knows
-// which file that is.
+// BeginMove must precede a synchronous rename. The kernel keeps the TTL of the file that moves, and only the leader
+// knows which file that is.
 func (c *Cache) BeginMove(from, to posix.Ino) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if from != to {
-		c.extendLoans(from).unlistedUntil = c.kernelUntil // for an exchange
-		c.extendLoans(to).unlistedUntil = c.kernelUntil
+		c.ensureLoans(from).unlistedUntil = c.kernelUntil // for an exchange
+		c.ensureLoans(to).unlistedUntil = c.kernelUntil
 	}
 }
 
 // pruneLoans drops the records whose TTLs have ended, even if they have reached the kernel late.
 func (c *Cache) pruneLoans() {
-	now := c.now()
-	maps.DeleteFunc(c.loans, func(_ posix.Ino, l *loans) bool { return now > l.until+timing.LeaseSlack })
+	// Renewals can follow each other closely, and a pass for each would cost more than the loans.
+	ended := c.now() - timing.LeaseSlack
+	if ended < c.prunedAt {
+		return
+	}
+	c.prunedAt = c.now()
+	maps.DeleteFunc(c.loans, func(_ posix.Ino, l *loans) bool {
+		maps.DeleteFunc(l.files, func(_ posix.Ino, until time.Duration) bool { return until < ended })
+		return len(l.files) == 0 && l.unlistedUntil < ended
+	})
 }
 
 // ListLentFiles returns files of dir whose attributes the kernel may have cached. [Cache.Revoke] says when the TTLs of

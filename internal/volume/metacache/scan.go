@@ -21,7 +21,7 @@ func (c *Cache) RecordRead(ino posix.Ino, limit int) (next []Inode) {
 	now := c.now()
 	n := c.findAttr(ino, now)
 
-	// A file that has had hard links has no scope: it belongs to no single directory whose scan it could continue.
+	// A file with links in several directories has no scope, and so no single directory whose scan it could continue.
 	if n == nil || n.scope == 0 {
 		return nil
 	}

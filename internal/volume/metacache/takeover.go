@@ -12,8 +12,8 @@ import (
 // When a tree passes from one mount to another, its directories are returned and requested in batches. This file makes
 // the guesses for that, which affect only speed.
 
-// EndIdleBelow ends the exclusive delegations below top that have seen no mutation for the given time, and returns their
-// directories. A client that needs top is likely to descend into those.
+// EndIdleBelow ends the exclusive delegations below top that have seen no mutation for the given time, and returns
+// their directories. A client that needs top is likely to descend into those.
 func (c *Cache) EndIdleBelow(top posix.Ino, idle time.Duration) (ended []posix.Ino) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -52,12 +52,12 @@ type removal struct {
 	removed int         // subdirectories that have been removed
 }
 
-// removalGrowth is how many subdirectories a batch plans for each that has been removed. Like readahead it starts small,
-// because each wrong guess takes a directory out of other mounts' caches.
+// removalGrowth is how many subdirectories a batch plans for each that has been removed. Like readahead it starts
+// small, because each wrong guess takes a directory out of other mounts' caches.
 const removalGrowth = 4
 
 // RecordRmdir notes that a subdirectory of dir has been removed, and returns those that a recursive removal would
-// need next, and that are not delegated. It returns none unless dir has been listed: rm -r a/b ends with an rmdir in a,
+// need next. It returns none unless dir has been listed: rm -r a/b ends with an rmdir in a,
 // but neither lists a nor removes b's siblings.
 func (c *Cache) RecordRmdir(dir posix.Ino) (next []posix.Ino) {
 	c.mu.Lock()
@@ -69,10 +69,11 @@ func (c *Cache) RecordRmdir(dir posix.Ino) (next []posix.Ino) {
 
 	// The order is fixed at the first rmdir, since each removal discards the sorted list. It is the order of our
 	// listings, which rm -r follows.
-	if n.dir.removal == nil {
-		n.dir.removal = &removal{left: c.listUndelegatedSubdirs(n.dir)}
+	d := c.delegations[dir]
+	if d.removal == nil {
+		d.removal = &removal{left: c.listUndelegatedSubdirs(n.dir)}
 	}
-	r := n.dir.removal
+	r := d.removal
 	r.removed++
 	if r.removed <= r.planned {
 		return nil

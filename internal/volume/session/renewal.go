@@ -550,7 +550,7 @@ func (s *Session) beginInvalidate(r *wire.Revocation) (finish func()) {
 
 	// There may be thousands of files, which must not hold up the stream.
 	return func() {
-		rest := []func(){(*begin)(r.Ino, AllNames)}
+		rest := []func(){(*begin)(r.Ino, WholeDirectory)}
 		for _, ino := range s.Cache.ListLentFiles(r.Ino) {
 			rest = append(rest, (*begin)(ino, ""))
 		}

@@ -27,8 +27,8 @@ import (
 // block. finish does the part that may block, possibly concurrently with other calls, and is nil if there is none.
 type Invalidator = func(ino posix.Ino, name string) (finish func())
 
-// AllNames stands for all entries of a directory in a call of an [Invalidator]. No entry has this name.
-const AllNames = "/all"
+// WholeDirectory stands for all entries of a directory in a call of an [Invalidator]. No entry has this name.
+const WholeDirectory = "/all"
 
 // Env is what the successive sessions of a client share. The caller sets the first eight fields.
 type Env struct {
@@ -212,6 +212,9 @@ func (s *Session) orderCommand(ctx context.Context, timeout time.Duration, cmd c
 	case *command.Delegate:
 		// A queued return of this directory must not end the new delegation. Other directories do not matter.
 		err = s.Queue.FlushOps(ctx, c.Dir, timeout)
+	case *command.DelegateMany:
+		// The same goes for each of these directories.
+		err = s.Queue.FlushOps(ctx, 0, timeout)
 	case *command.Lock, *command.DelegateLocks, *command.ReturnLocks:
 		err = s.flushForLock(ctx, timeout)
 	default:

@@ -335,7 +335,7 @@ func (c *change) revokeAttrs(m *state.Modification) {
 
 		// If an earlier change is already taking these bits, its revocation serves for both, but this command must
 		// wait for it too. One that takes CapChildren is not shared, because the mount acknowledges it only after
-		// the kernel's TTLs have ended, whereas one inode is invalidated at once.
+		// the kernel's dentries have expired, whereas one inode is invalidated at once.
 		if !h.isEnding(take) || h.pending.Take.Has(wire.CapChildren) {
 			c.revoke(h.session, wire.Revocation{Ino: m.Ino, Take: take}, c.now)
 		}

@@ -201,7 +201,7 @@ func (t *Table) isFull(o *holder) bool {
 	return t.holdings >= t.limit || len(o.held) >= maxSessionHoldings
 }
 
-// Cover extends a session's CapChildren on dir to CapName and CapAttrs on each file whose only link is there, for as
+// Cover extends a session's CapChildren on dir to CapName and CapAttrs on each file whose links are all there, for as
 // long as the file has at most the given version. It returns false if the session lacks CapChildren.
 func (t *Table) Cover(session uint64, dir posix.Ino, version uint64) bool {
 	t.mu.Lock()

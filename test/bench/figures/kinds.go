@@ -14,7 +14,7 @@ import (
 
 // kinds holds the functions that turn a result file into Markdown. link refers to that file.
 var kinds = map[string]func(result, link string) (string, error){
-	"peers": formatPeers, "peers-mean": formatPeersMean, "scale": formatScale,
+	"peers": formatPeers, "peers-mean": formatPeersMean, "programs": formatPrograms, "scale": formatScale,
 }
 
 // peerRow is a row of peerbench's table of medians.
@@ -98,6 +98,28 @@ and **%.2f** times as fast as MooseFS with three. These are geometric means of %
 from %.2f to %.2f (%s).
 `, bench.GeometricMean(one), peers, bench.GeometricMean(three), len(rows),
 		slices.Min(slices.Concat(one, three)), slices.Max(slices.Concat(one, three)), link), nil
+}
+
+// formatPrograms copies peerbench's table of real programs, and the summary below it.
+func formatPrograms(result, link string) (string, error) {
+	_, table, found := strings.Cut(result, "\nReal programs: seconds")
+	if !found || !strings.Contains(result, "\nNew seeds: ") {
+		return "", errors.New("no table of real programs from new seeds")
+	}
+	table, _, _ = strings.Cut(table, "\n\n")
+	lines := strings.Split(table, "\n")[1:] // after the rest of the title
+	last := len(lines) - 1
+
+	gap := regexp.MustCompile("  +")
+	var text strings.Builder
+	for i, line := range lines[:last] {
+		cells := gap.Split(strings.TrimSpace(line), -1)
+		fmt.Fprintf(&text, "| %s |\n", strings.Join(cells, " | "))
+		if i == 0 {
+			fmt.Fprintf(&text, "|---|%s\n", strings.Repeat("--:|", len(cells)-1))
+		}
+	}
+	return fmt.Sprintf("%s\n%s (%s).\n", &text, lines[last], link), nil
 }
 
 func formatScale(result, link string) (string, error) {

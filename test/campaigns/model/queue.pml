@@ -66,7 +66,7 @@ bool chunk[2], privateWriteSent, emptySent;
 bool forced;      /* the delegation was revoked, so operations may be late or lost */
 bool overtaken;   /* the other client has got the lock since the holder's program did */
 bool otherOpened; /* the other client has used the private file */
-byte ackedOps;    /* acknowledged changes of names and attributes that are still queued */
+byte ackedOps;    /* acknowledged metadata operations that are still queued */
 
 /* A byte below a size that any reader can know is data, unless the program has made a hole. */
 #define IS_BACKED(n) ((n < 1 || chunk[0] || extended) && (n < 2 || chunk[1]))

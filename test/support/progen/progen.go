@@ -260,7 +260,7 @@ func (p *Program) lockRanges(fd int) {
 func (p *Program) copyFile(source string) {
 	p.withFile(source, unix.O_RDONLY, func(from int) {
 		p.withFile(p.newName(), unix.O_CREAT|unix.O_WRONLY, func(to int) {
-			for range 2 { // like cp, which goes on until it gets 0
+			for range 2 { // like cp, which continues until it gets 0
 				n, err := unix.CopyFileRange(from, nil, to, nil, 1<<30, 0)
 				p.record("copy_file_range", n, err)
 			}

@@ -197,7 +197,12 @@ var steps = map[string]func(p *Program){
 	"flock": func(p *Program) {
 		work := func(int) { p.readFile(p.writeNew()) }
 		lock := p.flock(pick(p, unix.LOCK_SH, unix.LOCK_EX))
-		p.withFile(p.pickFile(), pick(p, unix.O_RDONLY, unix.O_RDWR), lock, work, p.flock(unix.LOCK_UN))
+		p.withFile(p.writeNew(), pick(p, unix.O_RDONLY, unix.O_RDWR), lock, work, p.flock(unix.LOCK_UN))
+	},
+	"lock moved file": func(p *Program) {
+		path := p.makeDir() + "/file"
+		p.rename(p.writeNew(), path, 0)
+		p.withFile(path, unix.O_RDONLY, p.flock(unix.LOCK_EX), p.flock(unix.LOCK_UN))
 	},
 	"record locks": func(p *Program) { p.withNew(p.lockRanges, p.write, p.read) },
 	"lock conflict": func(p *Program) {
