@@ -113,7 +113,7 @@ var mutants = []mutant{
 	},
 	{
 		"a late unlink removes a file that another client has modified", "metadata/state/batch.go",
-		"} else if !undisturbed {", "} else if !undisturbed && !valid {",
+		"if !undisturbed {", "if !undisturbed && c.op == nil {",
 		"./test/e2e", "TestQueuedCallsOfPausedMount",
 	},
 	{
