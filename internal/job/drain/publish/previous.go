@@ -129,6 +129,12 @@ func (s *set) addOtherLinks(kept []*oldFile, m manifest.Manifest) {
 			continue
 		}
 
+		// A group's name can outlive its file, as when a tool edits an object and keeps its metadata. As in a restore,
+		// links must agree in more than that, or the undo would give this path another file's contents.
+		if e.Size != f.Recorded.Size || e.Mtime != f.Recorded.Mtime {
+			continue
+		}
+
 		link := *f
 		link.Path = name
 		link.Version = e.Version

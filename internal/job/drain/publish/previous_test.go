@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/job/manifest"
 )
 
 // A reader has a log open while a job that appends to it is killed before each operation.
@@ -169,4 +171,18 @@ func testSurvivorsGiveWay(t *testing.T, k kind) {
 	j.MakeRoom(j.ctx, maxSurvivors)
 	s.undo("1")
 	s.expectFiles("c=0")
+}
+
+func TestOutdatedLinkGroupIsNotUndone(t *testing.T) {
+	recorded := manifest.Entry{Path: "changed", LinkGroup: "group", Size: 1, Mtime: 1}
+	kept := &oldFile{Entry: recorded, Recorded: &recorded, Copy: Name{Path: "copy"}}
+	s := newSet(item{})
+	s.addOtherLinks([]*oldFile{kept}, manifest.Manifest{
+		"link":      {LinkGroup: "group", Size: 1, Mtime: 1},
+		"longer":    {LinkGroup: "group", Size: 2, Mtime: 1},
+		"rewritten": {LinkGroup: "group", Size: 1, Mtime: 2},
+	})
+	if len(s.Files) != 1 || s.Files["link"] == nil {
+		t.Errorf("an undo would replace %v, want only the link", s.Files)
+	}
 }
