@@ -570,6 +570,9 @@ func (h *Handle) Truncate(ctx context.Context, size int64) error {
 		return err
 	}
 	if size == 0 && h.hasPlainGrant() {
+		if h.tryEmptyOpenFile(ctx) {
+			return nil
+		}
 		if err := h.emptyByOpen(ctx); !IsErrno(err, syscall.EACCES) {
 			return err
 		}
@@ -669,6 +672,8 @@ func (h *Handle) sync(ctx context.Context) error {
 	if h.f == nil {
 		return h.sessions.FlushOps(ctx, h.attr.Ino)
 	}
+
+	h.sessions.locks.RecordSync(h.attr.Ino)
 
 	// fsync covers what any client had written before the open, so it must know how far that reaches.
 	if h.lacksSize.Load() {

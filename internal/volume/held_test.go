@@ -40,7 +40,10 @@ func (m *mount) queueFile(name, contents string) *volume.Handle {
 	return h
 }
 
-var wholeFileLock = command.Lock{Type: command.WriteLock, Flock: true, End: posix.FileSizeMax, Owner: 1}
+var (
+	wholeFileLock   = command.Lock{Type: command.WriteLock, Flock: true, End: posix.FileSizeMax, Owner: 1}
+	wholeFileUnlock = command.Lock{Type: command.Unlock, Flock: true, End: posix.FileSizeMax, Owner: 1}
+)
 
 func TestQueuedLockExcludesOtherMounts(t *testing.T) {
 	withHeldRoot(t, func(t *testing.T, _ *simulate.Cluster, a, b *mount) {
@@ -70,9 +73,7 @@ func TestOvertakenQueuedLockStopsWrites(t *testing.T) {
 			must(t, h.Lock(t.Context(), wholeFileLock))
 
 			theirs := create(t, b.Volume, "lock")
-			unlock := wholeFileLock
-			unlock.Type = command.Unlock
-			must(t, errors.Join(theirs.Lock(t.Context(), wholeFileLock), theirs.Lock(t.Context(), unlock)))
+			must(t, errors.Join(theirs.Lock(t.Context(), wholeFileLock), theirs.Lock(t.Context(), wholeFileUnlock)))
 
 			c.Net.Heal()
 			if _, err := data.WriteAt(t.Context(), []byte("new"), 0); !errors.Is(err, syscall.ESTALE) {
@@ -80,6 +81,55 @@ func TestOvertakenQueuedLockStopsWrites(t *testing.T) {
 			}
 		})
 	}
+}
+
+// Both mounts create, lock and unlock a file of one name, and the second has removed its own when the first returns.
+func TestOvertakenLockFileIsReported(t *testing.T) {
+	withHeldRoot(t, func(t *testing.T, c *simulate.Cluster, a, b *mount) {
+		ours := a.queueFile("lock", "")
+		c.Net.Isolate(a.name)
+		must(t, errors.Join(ours.Lock(t.Context(), wholeFileLock), ours.Lock(t.Context(), wholeFileUnlock)))
+
+		must(t, create(t, b.Volume, "lock").Lock(t.Context(), wholeFileLock))
+		must(t, b.mutate(&command.Unlink{At: at("lock")}))
+		c.Net.Heal()
+		if err := a.FlushOps(t.Context(), 0); !errors.Is(err, syscall.EIO) {
+			t.Errorf("the first mount's commit = %v, want EIO", err)
+		}
+	})
+}
+
+// These are the steps of SQLite with a rollback journal. The later transactions run under a lock delegation.
+func TestUnlockCompletesTransaction(t *testing.T) {
+	for _, transactions := range []int{1, 20} {
+		withHeldRoot(t, func(t *testing.T, _ *simulate.Cluster, a, b *mount) {
+			db := a.queueFile("db", "data")
+			for range transactions {
+				must(t, db.Lock(t.Context(), wholeFileLock))
+				journal := a.queueFile("journal", "old data")
+				must(t, errors.Join(journal.Sync(t.Context()), db.Sync(t.Context()), journal.Close()))
+				must(t, a.mutate(&command.Unlink{At: at("journal")}))
+				must(t, db.Lock(t.Context(), wholeFileUnlock))
+			}
+			a.Abort()
+			time.Sleep(2 * timing.SessionTimeout)
+			if _, err := b.Open(t.Context(), root, at("journal"), os.O_RDONLY, 0, 0); !errors.Is(err, syscall.ENOENT) {
+				t.Errorf("after %d transactions, open of the journal = %v, want ENOENT", transactions, err)
+			}
+		})
+	}
+}
+
+// A lock evicts the file's pages unless its version is known, and is the same as at the last lock.
+func TestQueuedFileHasVersion(t *testing.T) {
+	withHeldRoot(t, func(t *testing.T, _ *simulate.Cluster, a, b *mount) {
+		ino := a.queueFile("db", "data").Ino()
+		before := a.FindVersion(t.Context(), ino)
+		b.appendTo(at("db"), 1)
+		if after := a.FindVersion(t.Context(), ino); before == 0 || after == before {
+			t.Errorf("version %d before another mount's write, and %d after it", before, after)
+		}
+	})
 }
 
 func TestTruncationOfUnreportedData(t *testing.T) {

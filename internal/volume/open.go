@@ -342,9 +342,13 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 		h.attach(in.Layout, &in.Attr)
 	}
 
-	if truncates && !h.tryEmpty(ctx) {
-		_ = h.Close() // cannot fail, since this is the first close
-		return nil
+	if truncates {
+		if !h.tryEmpty(ctx) {
+			_ = h.Close() // cannot fail, since this is the first close
+			return nil
+		}
+		h.attr.Size = 0
+		h.attr.Blocks = 0
 	}
 
 	// A program that keeps reopening the file keeps its writer registered, so that the next open can borrow it too.

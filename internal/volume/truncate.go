@@ -57,8 +57,25 @@ func (h *Handle) queueExtension(ctx context.Context, m *mutation, size int64) bo
 	return true
 }
 
-// tryEmpty implements O_TRUNC within [Volume.OpenCached], for a file that this client has only just written. If it
-// returns false, the caller must have the leader truncate the file, which also reports any error.
+// tryEmptyOpenFile is tryEmpty for ftruncate(2), as by a program that keeps rewriting its status file.
+func (h *Handle) tryEmptyOpenFile(ctx context.Context) bool {
+	// Another thread may be reading through this very handle, and rely on the old size.
+	if w := h.binding.Load().w; h.readable() || !locked(w, w.state.MayEmpty) {
+		return false
+	}
+	accounted := h.account.BeginUnlimited()
+	endQuery := h.sessions.inodes.beginSizeQuery(command.At{Dir: h.attr.Ino})
+	defer endQuery()
+	if !h.tryEmpty(ctx) {
+		return false
+	}
+	accounted.End(0, 0, nil)
+	return true
+}
+
+// tryEmpty empties a file that this client has only just written. It must be called within a size query, while no read
+// can use the handle. If it returns false, the caller must have the leader truncate the file, which also reports any
+// error.
 func (h *Handle) tryEmpty(ctx context.Context) (done bool) {
 	if !h.hasPlainGrant() {
 		return false
@@ -85,15 +102,13 @@ func (h *Handle) tryEmpty(ctx context.Context) (done bool) {
 		}
 		return nil
 	})
-	h.attr.Size = 0
-	h.attr.Blocks = 0
 	return done && err == nil
 }
 
 // shrinkLocked sets the size that this client knows to 0, unless any reader may know the old size. Such a reader would
 // take the missing bytes for a hole. m.w.mu must be held, under which all opens get their size.
 func (h *Handle) shrinkLocked(m *mutation) bool {
-	// An open counts as a reader before its query ends, so the queries are read first. One of them is our own open.
+	// An open counts as a reader before its query ends, so the queries are read first. One of them is our own.
 	otherQueries := h.sessions.inodes.countSizeQueries(h.attr.Ino) - 1
 	otherReaders := h.f.readers.Load()
 	if h.readable() {

@@ -18,7 +18,7 @@ func (c *applier) applyBatch(m *command.Batch) command.Result {
 		// Each operation runs with the credentials and the time with which the mount has predicted its result.
 		header := &command.Header{Session: c.Session, Cred: op.Cred}
 		each := applier{State: c.State, tables: c.tables, Header: header, now: op.Time, sess: c.sess, op: op}
-		e := each.applyOp(m.Ops)
+		e := each.applyOp()
 		c.sess = each.sess
 
 		// A result has room for one errno. If a later operation fails, the mount sends it again as the first of a
@@ -45,8 +45,8 @@ func (c *applier) applyBatch(m *command.Batch) command.Result {
 	return r
 }
 
-// applyOp applies c.op, which is one of batch.
-func (c *applier) applyOp(batch []command.Op) syscall.Errno {
+// applyOp applies c.op.
+func (c *applier) applyOp() syscall.Errno {
 	// The return of a delegation travels in the batch, so that it cannot overtake the operations queued under it.
 	if m, ok := c.op.Cmd.(*command.ReturnDelegation); ok {
 		// The same command returns a share. Returning what the session does not hold succeeds, but must not end the
@@ -66,7 +66,7 @@ func (c *applier) applyOp(batch []command.Op) syscall.Errno {
 		}
 		return 0
 	}
-	if e := c.checkOp(batch); e != 0 {
+	if e := c.checkOp(); e != 0 {
 		return e
 	}
 	if want, ok := RequestedLock(c.Session, c.op.Cmd); ok {
@@ -106,7 +106,7 @@ func (c *applier) skipIno() {
 
 // checkOp refuses an operation that could undo another client's work. That is possible only if the
 // session has lost its delegation. New names are always accepted, since they replace nothing.
-func (c *applier) checkOp(batch []command.Op) syscall.Errno {
+func (c *applier) checkOp() syscall.Errno {
 	// With an inode number outside its reserved ranges, a create could collide with another file's chunks.
 	if !c.op.MayBeQueued() || c.op.Creates() && !c.isReserved(c.op.Ino) {
 		return syscall.EINVAL
@@ -124,7 +124,7 @@ func (c *applier) checkOp(batch []command.Op) syscall.Errno {
 	case *command.Lock:
 		// Even if the lock is free again, another client may have held it after it was granted to our sender's program.
 		n := c.inodes.get(m.Ino)
-		undisturbed = m.Type == command.Unlock || n != nil && c.holds(n.Scope()) || isTransientLock(batch, m)
+		undisturbed = m.Type == command.Unlock || n != nil && c.holds(n.Scope())
 	case *command.Unlink:
 		undisturbed = c.holdsEntry(m.At) || c.op.Victim != 0 && c.isExpectedVictim(m.At)
 	case *command.Rename:
@@ -141,21 +141,6 @@ func (c *applier) checkOp(batch []command.Op) syscall.Errno {
 		return syscall.EBUSY
 	}
 	return 0
-}
-
-// isTransientLock reports whether batch both creates the file of l and ends by releasing all locks of l's owner on it,
-// as when HDF5 writes a small file. No other client can have locked that file. One may have locked another of the same
-// name, but the sender has changed nothing under l that the checks of late operations would let override its work.
-func isTransientLock(batch []command.Op, l *command.Lock) bool {
-	created := false
-	released := false
-	for i := range batch {
-		created = created || batch[i].Ino == l.Ino
-		if o, ok := batch[i].Cmd.(*command.Lock); ok && o.Ino == l.Ino && o.Owner == l.Owner && o.Flock == l.Flock {
-			released = o.Type == command.Unlock && o.Start == 0 && o.End == posix.FileSizeMax
-		}
-	}
-	return created && released
 }
 
 // isUntouched reports whether no other session has written to n since this one lost its delegation, or may be doing

@@ -36,7 +36,6 @@ var cliffExceptions = map[string]struct {
 
 	"create with O_TMPFILE":   {6, "the file is in no directory, so no delegation covers it"},
 	"use unlinked file":       {2, "the file is in no directory, so its attributes are not cached"},
-	"unlink locked file":      {2, "the file is in no directory, so its unlock is not queued"},
 	"link across directories": {2, "no delegation covers a file with links in two directories"},
 	"lock conflict":           {5, "the leader decides conflicts, and the file is not private afterwards"},
 	"lock moved file":         {3, "the leader could not tell whether a late lock was overtaken in the old directory"},

@@ -159,7 +159,7 @@ func (f *FS) invalidate(ino posix.Ino, name string) (finish func()) {
 		return func() {
 			for _, n := range nodes {
 				n.Invalidate()
-				f.dentries.AwaitExpiry(n.id)
+				f.dentries.AwaitFinalExpiry(n.id)
 			}
 		}
 	}

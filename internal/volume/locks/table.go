@@ -86,6 +86,7 @@ type lockOwner struct {
 	lost     bool     // the held ranges could not be reclaimed
 
 	queued session.Pending // its latest queued lock; see tryQueue
+	synced bool            // the file has had an fsync since the owner's last unlock or downgrade; see RecordSync
 }
 
 type lockRange struct {
@@ -173,9 +174,16 @@ func (t *Table) submitLocked(h File, l command.Lock) *lockRequest {
 		// through the file's own handles, and must not keep the lock held.
 		t.mu.Lock()
 		releases := l.Type != command.WriteLock && len(o.held) > 0
+		endsTransaction := releases && o.synced
+		if endsTransaction {
+			o.synced = false
+		}
 		t.mu.Unlock()
 		if releases {
 			_ = t.flush(t.env.Tasks.Ctx)
+		}
+		if endsTransaction {
+			t.commitQueue()
 		}
 		t.apply(h, o, r)
 	}
@@ -185,6 +193,22 @@ func (t *Table) submitLocked(h File, l command.Lock) *lockRequest {
 		close(r.done)
 	}
 	return r
+}
+
+// RecordSync makes the next unlock or downgrade by each current owner of ino commit the queued operations.
+//
+// A program that syncs a file under its lock is running a transaction, and may complete that with a change of names.
+// SQLite does so by removing its journal, without another fsync. If a killed mount lost that removal, the next holder
+// of the lock would roll back a transaction that has been reported as committed.
+func (t *Table) RecordSync(ino posix.Ino) {
+	t.forOwners(ino, func(_ ownerID, o *lockOwner) { o.synced = true })
+}
+
+// commitQueue waits until the queued operations are committed or lost. The queue itself reports a loss.
+func (t *Table) commitQueue() {
+	if s, err := t.awaitSession(); err == nil {
+		_ = s.Queue.FlushOps(s.Ctx, 0, route.Forever)
+	}
 }
 
 // trySend applies r in the current session and reports whether that has completed it. Lock commands

@@ -471,6 +471,9 @@ func (t *transaction) storeInode(n *node, a posix.Attr) {
 }
 
 func (t *transaction) remove(n *node) {
+	if t.isPrivate(n) {
+		*t.findRemovalSlot(n.Attr.Ino) = n.Attr.Ino
+	}
 	if n.dir != nil {
 		t.endDelegation(n.Attr.Ino)
 		t.names -= len(n.dir.entries)

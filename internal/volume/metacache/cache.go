@@ -50,8 +50,9 @@ type Cache struct {
 	unsealed    unsealed
 	ahead       lookahead
 
-	partial       *state.Partial // reused by each call of Apply
-	newestVersion uint64         // see NewestVersion
+	partial        *state.Partial // reused by each call of Apply
+	newestVersion  uint64         // see NewestVersion
+	removedPrivate [64]posix.Ino  // see WasRemovedPrivate; a collision costs a commit
 
 	// A response is stored only if what it describes has not changed since its request began. clock counts the
 	// changes, and each of the other fields holds its value at the last event of one kind.

@@ -16,10 +16,23 @@ func (c *Cache) IsPrivate(ino posix.Ino) bool {
 	return c.isPrivate(c.findMode(ino, c.now()))
 }
 
-// EndPrivacy makes [Cache.IsPrivate] return false for ino from now on.
+// WasRemovedPrivate reports whether ino was private until the session removed its last link, as programs do with a lock
+// file before they unlock it. It may return false for a removal that is not recent.
+func (c *Cache) WasRemovedPrivate(ino posix.Ino) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return *c.findRemovalSlot(ino) == ino
+}
+
+func (c *Cache) findRemovalSlot(ino posix.Ino) *posix.Ino {
+	return &c.removedPrivate[ino%posix.Ino(len(c.removedPrivate))]
+}
+
+// EndPrivacy makes [Cache.IsPrivate] and [Cache.WasRemovedPrivate] return false for ino from now on.
 func (c *Cache) EndPrivacy(ino posix.Ino) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	*c.findRemovalSlot(ino) = 0
 	if n := c.nodes[ino]; n != nil {
 		n.privateUnder = nil
 	}

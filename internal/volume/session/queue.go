@@ -578,7 +578,13 @@ func (q *Queue) dropPredictions(b *batch) {
 // recordLostOps reports that acknowledged operations have failed.
 func (q *Queue) recordLostOps(ops []command.Op, cause error) {
 	for i := range ops {
-		for _, at := range command.Paths(ops[i].Cmd) {
+		lost := command.Paths(ops[i].Cmd)
+
+		// The program may have unlocked the file already, and then nothing else would show that it has had a rival.
+		if l, ok := ops[i].Cmd.(*command.Lock); ok && l.Type != command.Unlock {
+			lost = []command.At{{Dir: l.Ino}}
+		}
+		for _, at := range lost {
 			q.env.Losses.Record(at, losses.Metadata, cause)
 			q.env.SyncErrors.causes.Store(at.Dir, cause)
 		}

@@ -254,7 +254,9 @@ func (s *Session) QueueLock(l command.Lock) (_ Pending, ok bool) {
 		return Pending{}, false
 	}
 	p := s.Dirs.Predict(s.Ctx, &command.Op{Cmd: &l}, func() *metacache.Outcome {
-		if !s.Cache.IsPrivate(l.Ino) {
+		// The leader could not judge a late lock on a file that is in no directory, but a late unlock is harmless.
+		unlocksRemoved := l.Type == command.Unlock && s.Cache.WasRemovedPrivate(l.Ino)
+		if !unlocksRemoved && !s.Cache.IsPrivate(l.Ino) {
 			return &metacache.Outcome{}
 		}
 		return &metacache.Outcome{Touched: []posix.Ino{l.Ino}}

@@ -57,6 +57,10 @@ var steps = map[string]func(p *Program){
 
 	// Sizes and ranges.
 	"extend": func(p *Program) { p.withNew(p.extend, p.write) },
+	"rewrite open file": func(p *Program) {
+		empty := func(fd int) { p.record("ftruncate", unix.Ftruncate(fd, 0)) }
+		p.withFile(p.newName(), unix.O_CREAT|unix.O_WRONLY|unix.O_APPEND, p.write, empty, p.write)
+	},
 	"shrink": func(p *Program) {
 		p.withNew(p.write, func(fd int) { p.record("ftruncate", unix.Ftruncate(fd, p.rand.Int64N(2))) })
 	},

@@ -172,6 +172,13 @@ func (d *Dentries) AwaitExpiry(dir uint64) {
 	d.conn.sleepUntil(expiry + wakeUpSlack)
 }
 
+// AwaitFinalExpiry is like [Dentries.AwaitExpiry], but allows for threads that wake up very late. It is for dentries
+// that no notification will ever correct, since another mount is about to change the directory without telling us.
+func (d *Dentries) AwaitFinalExpiry(dir uint64) {
+	expiry := min(d.find(d.key(dir, anyName)).expiry, d.conn.now()+dentryTimeout)
+	d.conn.sleepUntil(expiry + expirySlack)
+}
+
 // Drop makes the kernel drop a dentry, in the background, and then calls done. By then, each system call that has held
 // the directory's lock at the time of this call has released it. An empty name drops nothing, and only waits for those.
 func (d *Dentries) Drop(dir uint64, name string, done func()) {
