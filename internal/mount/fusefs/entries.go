@@ -96,7 +96,8 @@ func (f *FS) fillEntry(out *fuse.EntryOut, r kcache.Request, name names.Dentry, 
 
 	// The time that the entry has spent in a node's cache counts toward the staleness that the user has accepted.
 	lease := nodeLease{&e.Lease, dir, n}
-	out.SetEntryTimeout(f.dentries.Lend(name.Dir, name.Name, a.Mode.IsDir(), lease, max(f.cfg.EntryTimeout-e.Age, 0)))
+	minTimeout := max(f.cfg.EntryTimeout-e.Age, 0)
+	out.SetEntryTimeout(f.dentries.Lend(r, name.Dir, name.Name, a.Mode.IsDir(), lease, minTimeout))
 	n.fillEntryAttr(out, r, e, max(f.cfg.attrTimeout(a)-e.Age, 0))
 	return n
 }

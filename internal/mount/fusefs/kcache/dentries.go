@@ -18,6 +18,9 @@ const (
 	// up. It is shorter than expirySlack, because programs wait for it.
 	wakeUpSlack = wire.DentryLifetime - dentryTimeout
 
+	// maxJiffy is by how much the kernel may overrun a timeout, with CONFIG_HZ=100.
+	maxJiffy = 10 * time.Millisecond
+
 	// maxDentries bounds a generation to some tens of MiB. Further names are not cached under a lease.
 	maxDentries = 1 << 19
 
@@ -55,6 +58,7 @@ type Dentries struct {
 	rotated           instant                   // when current began
 	suspendedUntil    instant                   // see suspensionTime
 	queues            map[uint64][]invalidation // by directory, while notify runs
+	wakeUps           wakeUps
 }
 
 type invalidation struct {
@@ -72,6 +76,7 @@ type dentry struct {
 func (c *Conn) NewDentries() *Dentries {
 	return &Dentries{
 		conn: c, seed: maphash.MakeSeed(), current: map[uint64]dentry{}, queues: map[uint64][]invalidation{},
+		wakeUps: newWakeUps(),
 	}
 }
 
@@ -95,7 +100,10 @@ func (d *Dentries) contentionKey(dir uint64, isDir bool) uint64 {
 // Lend records a dentry and returns how long the kernel may cache it. That is the remaining lease, up to
 // dentryTimeout, but at least minTimeout. If the table is full or the directory is contended, it is just
 // minTimeout, for which the user has accepted stale names.
-func (d *Dentries) Lend(dir uint64, name string, isDir bool, l Lease, minTimeout time.Duration) time.Duration {
+// All dentries of one request r must be in the same directory.
+func (d *Dentries) Lend(
+	r Request, dir uint64, name string, isDir bool, l Lease, minTimeout time.Duration,
+) time.Duration {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
@@ -107,6 +115,7 @@ func (d *Dentries) Lend(dir uint64, name string, isDir bool, l Lease, minTimeout
 		d.previous = d.current
 		d.current = map[uint64]dentry{}
 		d.rotated = now
+		d.wakeUps.prune(now)
 	}
 
 	// A recall first voids the lease, and then looks for a record under d.mu. As we read the lease under that lock,
@@ -117,6 +126,7 @@ func (d *Dentries) Lend(dir uint64, name string, isDir bool, l Lease, minTimeout
 		return minTimeout
 	}
 	d.extendLocked(dir, name, dentry{expiry: now + min(ttl, generationTime), isDir: isDir})
+	d.wakeUps.record(r.tid, dir, now)
 	return ttl
 }
 
@@ -175,8 +185,12 @@ func (d *Dentries) AwaitExpiry(dir uint64) {
 // AwaitFinalExpiry is like [Dentries.AwaitExpiry], but allows for threads that wake up very late. It is for dentries
 // that no notification will ever correct, since another mount is about to change the directory without telling us.
 func (d *Dentries) AwaitFinalExpiry(dir uint64) {
-	expiry := min(d.find(d.key(dir, anyName)).expiry, d.conn.now()+dentryTimeout)
-	d.conn.sleepUntil(expiry + expirySlack)
+	// Busy threads prove during this wait that they have woken up, which shortens the next.
+	d.AwaitExpiry(dir)
+	d.mu.Lock()
+	latest := d.wakeUps.findLatest(dir)
+	d.mu.Unlock()
+	d.conn.sleepUntil(latest + dentryTimeout + maxJiffy)
 }
 
 // Drop makes the kernel drop a dentry, in the background, and then calls done. By then, each system call that has held
@@ -267,6 +281,12 @@ func (d *Dentries) BeginRename(r Request, fromDir uint64, from string, toDir uin
 	if d.conn.now() < loan.expiry+expirySlack {
 		d.extendLocked(fromDir, from, loan)
 		d.extendLocked(toDir, to, loan)
+
+		// A thread that has yet to apply its lookup would start the timeout in the other directory.
+		if fromDir != toDir {
+			d.wakeUps.record(unknownThread, fromDir, d.conn.now())
+			d.wakeUps.record(unknownThread, toDir, d.conn.now())
+		}
 	}
 	d.mu.Unlock()
 

@@ -11,7 +11,7 @@ const lease = fixedLease(3 * time.Second)
 func TestInvalidateDentry(t *testing.T) {
 	withFile(t, "", func(t *testing.T, f *fixture) {
 		d := f.conn.NewDentries()
-		d.Lend(2, "old", false, lease, 0)
+		d.Lend(Request{}, 2, "old", false, lease, 0)
 		d.BeginRename(f.conn.Begin(1), 2, "old", 3, "new")
 		d.Invalidate(2, "uncached")
 		d.Invalidate(3, "new")
@@ -23,8 +23,8 @@ func TestInvalidateDentry(t *testing.T) {
 func TestInvalidationInLockedDirectoryAwaitsTimeout(t *testing.T) {
 	withFile(t, "", func(t *testing.T, f *fixture) {
 		d := f.conn.NewDentries()
-		ttl := d.Lend(2, "a", false, lease, 0)
-		d.Lend(2, "b", false, lease, 0)
+		ttl := d.Lend(Request{}, 2, "a", false, lease, 0)
+		d.Lend(Request{}, 2, "b", false, lease, 0)
 		f.kernel.dirLock = make(chan struct{})
 		start := time.Now()
 		d.Invalidate(2, "a")
@@ -35,24 +35,24 @@ func TestInvalidationInLockedDirectoryAwaitsTimeout(t *testing.T) {
 		close(f.kernel.dirLock)
 		synctest.Wait()
 		f.expectEvents("invalidations", "wait 200ms, drop a, drop b")
-		expect(t, "timeout anywhere at first", d.Lend(3, "c", false, lease, 0), 0)
+		expect(t, "timeout anywhere at first", d.Lend(Request{}, 3, "c", false, lease, 0), 0)
 		time.Sleep(suspensionTime + 1)
-		expect(t, "timeout in that directory", d.Lend(2, "c", false, lease, 0), 0)
-		expect(t, "timeout of a subdirectory", d.Lend(2, "d", true, lease, 0), ttl)
-		expect(t, "timeout in another directory", d.Lend(3, "c", false, lease, 0), ttl)
+		expect(t, "timeout in that directory", d.Lend(Request{}, 2, "c", false, lease, 0), 0)
+		expect(t, "timeout of a subdirectory", d.Lend(Request{}, 2, "d", true, lease, 0), ttl)
+		expect(t, "timeout in another directory", d.Lend(Request{}, 3, "c", false, lease, 0), ttl)
 		time.Sleep(generationTime + 1)
-		expect(t, "timeout later on", d.Lend(2, "c", false, lease, 0), ttl)
+		expect(t, "timeout later on", d.Lend(Request{}, 2, "c", false, lease, 0), ttl)
 	})
 }
 
 func TestExpiryIsNotContention(t *testing.T) {
 	withFile(t, "", func(t *testing.T, f *fixture) {
 		d := f.conn.NewDentries()
-		ttl := d.Lend(2, "a", false, lease, 0)
+		ttl := d.Lend(Request{}, 2, "a", false, lease, 0)
 		time.Sleep(ttl + expirySlack - time.Microsecond)
 		d.Invalidate(2, "a")
 		f.expectEvents("invalidation", "wait 1.099999s, drop a")
-		expect(t, "timeout", d.Lend(2, "b", false, lease, 0), ttl)
+		expect(t, "timeout", d.Lend(Request{}, 2, "b", false, lease, 0), ttl)
 	})
 }
 
@@ -63,14 +63,37 @@ func TestRecordLastsUntilItsExpiry(t *testing.T) {
 			d := f.conn.NewDentries()
 			d.rotated = f.conn.now()
 			time.Sleep(phase)
-			ttl := d.Lend(2, "a", false, lease, generationTime)
+			ttl := d.Lend(Request{}, 2, "a", false, lease, generationTime)
 			for age := step; age < ttl+expirySlack; age += step {
 				time.Sleep(step)
-				d.Lend(2, "other", false, lease, 0)
+				d.Lend(Request{}, 2, "other", false, lease, 0)
 				if !d.IsCached(2, "a") {
 					t.Fatalf("a dentry lent at %v for %v is forgotten after %v", phase, ttl, age)
 				}
 			}
+		})
+	}
+}
+
+func TestFinalExpiryAllowsForLateWakeUps(t *testing.T) {
+	const longest = expirySlack + dentryTimeout + maxJiffy
+	for name, c := range map[string]struct {
+		first, second uint32 // the threads that look up a name in the directory, and then in another
+		pause, want   time.Duration
+	}{
+		"prompt thread":  {1, 1, 0, dentryTimeout + wakeUpSlack},
+		"late thread":    {1, 1, expirySlack / 2, longest - expirySlack/2},
+		"silent thread":  {1, 2, 0, longest},
+		"hidden threads": {unknownThread, unknownThread, 0, longest},
+	} {
+		withFile(t, "", func(t *testing.T, f *fixture) {
+			d := f.conn.NewDentries()
+			start := time.Now()
+			d.Lend(f.conn.Begin(c.first), 2, "a", false, lease, 0)
+			time.Sleep(c.pause)
+			d.Lend(f.conn.Begin(c.second), 3, "b", false, lease, 0)
+			d.AwaitFinalExpiry(2)
+			expect(t, name, time.Since(start), c.want)
 		})
 	}
 }
