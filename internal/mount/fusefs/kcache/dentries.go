@@ -3,6 +3,7 @@ package kcache
 import (
 	"hash/maphash"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -50,8 +51,9 @@ const (
 // Absent names are never cached in the kernel. They are the names that ranks race to create, and each such race would
 // have to wait for a timeout.
 type Dentries struct {
-	conn *Conn
-	seed maphash.Seed
+	conn      *Conn
+	seed      maphash.Seed
+	hasExited func(tid uint32) bool // replaced by tests
 
 	mu                sync.Mutex
 	current, previous map[uint64]dentry         // two generations, by name hash
@@ -76,7 +78,8 @@ type dentry struct {
 func (c *Conn) NewDentries() *Dentries {
 	return &Dentries{
 		conn: c, seed: maphash.MakeSeed(), current: map[uint64]dentry{}, queues: map[uint64][]invalidation{},
-		wakeUps: newWakeUps(),
+		wakeUps:   newWakeUps(),
+		hasExited: func(tid uint32) bool { return syscall.Kill(int(tid), 0) == syscall.ESRCH },
 	}
 }
 
@@ -185,6 +188,15 @@ func (d *Dentries) AwaitExpiry(dir uint64) {
 // AwaitFinalExpiry is like [Dentries.AwaitExpiry], but allows for threads that wake up very late. It is for dentries
 // that no notification will ever correct, since another mount is about to change the directory without telling us.
 func (d *Dentries) AwaitFinalExpiry(dir uint64) {
+	// The programs that have built a tree have usually exited by the time that another host takes it over.
+	d.mu.Lock()
+	for _, tid := range d.wakeUps.listThreads(dir) {
+		if d.hasExited(tid) {
+			d.wakeUps.finish(tid, d.conn.now())
+		}
+	}
+	d.mu.Unlock()
+
 	// Busy threads prove during this wait that they have woken up, which shortens the next.
 	d.AwaitExpiry(dir)
 	d.mu.Lock()

@@ -77,6 +77,7 @@ func TestRecordLastsUntilItsExpiry(t *testing.T) {
 
 func TestFinalExpiryAllowsForLateWakeUps(t *testing.T) {
 	const longest = expirySlack + dentryTimeout + maxJiffy
+	const exited = 3
 	for name, c := range map[string]struct {
 		first, second uint32 // the threads that look up a name in the directory, and then in another
 		pause, want   time.Duration
@@ -84,10 +85,12 @@ func TestFinalExpiryAllowsForLateWakeUps(t *testing.T) {
 		"prompt thread":  {1, 1, 0, dentryTimeout + wakeUpSlack},
 		"late thread":    {1, 1, expirySlack / 2, longest - expirySlack/2},
 		"silent thread":  {1, 2, 0, longest},
+		"exited thread":  {exited, 2, 0, dentryTimeout + wakeUpSlack},
 		"hidden threads": {unknownThread, unknownThread, 0, longest},
 	} {
 		withFile(t, "", func(t *testing.T, f *fixture) {
 			d := f.conn.NewDentries()
+			d.hasExited = func(tid uint32) bool { return tid == exited }
 			start := time.Now()
 			d.Lend(f.conn.Begin(c.first), 2, "a", false, lease, 0)
 			time.Sleep(c.pause)

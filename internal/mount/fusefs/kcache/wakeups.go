@@ -3,9 +3,9 @@ package kcache
 import "maps"
 
 // wakeUps tells by when the timeouts of a directory's dentries have begun. The kernel begins one when the calling
-// thread wakes up, which can take expirySlack on an overloaded host. But a thread that makes another request has woken
-// up, so that allowance is needed only for each thread's last response. With the allowance for all responses, another
-// host would have to wait a second before it could take over a tree that has just been built.
+// thread wakes up, which can take expirySlack on an overloaded host. But a thread that has made another lookup,
+// or has exited, has woken up. So that allowance is needed only for the last response of each living thread. With the
+// allowance for all responses, another host would wait a second to take over a tree that has just been built.
 type wakeUps struct {
 	last     map[uint32]dentryResponse // by thread
 	finished map[uint64]instant        // by directory, when all other responses have been applied
@@ -27,10 +27,26 @@ func (w *wakeUps) record(tid uint32, dir uint64, now instant) {
 		w.finished[dir] = deadline
 		return
 	}
-	if earlier, ok := w.last[tid]; ok {
-		w.finished[earlier.dir] = max(w.finished[earlier.dir], min(now, earlier.deadline))
-	}
+	w.finish(tid, now)
 	w.last[tid] = dentryResponse{dir, deadline}
+}
+
+// finish notes that a thread has applied its last response, if it has had any.
+func (w *wakeUps) finish(tid uint32, now instant) {
+	if r, ok := w.last[tid]; ok {
+		w.finished[r.dir] = max(w.finished[r.dir], min(now, r.deadline))
+		delete(w.last, tid)
+	}
+}
+
+// listThreads returns the threads that may have yet to apply a response in dir.
+func (w *wakeUps) listThreads(dir uint64) (tids []uint32) {
+	for tid, r := range w.last {
+		if r.dir == dir {
+			tids = append(tids, tid)
+		}
+	}
+	return tids
 }
 
 // findLatest returns the latest time at which the timeout of a dentry in dir may begin, or 0 if all have long ended.
