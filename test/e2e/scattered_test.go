@@ -64,12 +64,13 @@ func TestScatteredPagesAreWrittenInBatches(t *testing.T) {
 	}
 }
 
-// Python fills a buffer of st_blksize after each seek, and empties one of that size with each write.
+// Python fills a buffer of st_blksize after each seek, and empties one of that size with each write. glibc
+// allocates one for each directory that it lists.
 func TestBlockSizeSuitsReadersAndWriters(t *testing.T) {
 	NeedMount(t)
 	t.Parallel()
-	got := sh(t, Up(t, 1).Mount(), ": >f; stat -c %o f; echo data >>f; stat -c '%o %s' f")
-	if want := "1048576\n65536 5"; strings.TrimSpace(got) != want {
+	got := sh(t, Up(t, 1).Mount(), ": >f; stat -c %o f; echo data >>f; stat -c '%o %s' f; stat -c %o .")
+	if want := "1048576\n65536 5\n32768"; strings.TrimSpace(got) != want {
 		t.Errorf("stat prints %q, want %q", got, want)
 	}
 }
