@@ -1,6 +1,7 @@
 package volume
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"math"
@@ -30,7 +31,7 @@ var ErrMustCommit = errors.New("the operation must be committed synchronously")
 
 // MutateAsync executes a command on names or attributes without waiting for its commit, and returns the inode that it
 // has created, linked or modified. It may acquire directory delegations. Its error is [ErrMustCommit] or the
-// syscall.Errno of the call. cmd must neither open a file nor set a size, and is retained with its strings and slices.
+// error of the call. cmd must neither open a file nor set a size, and is retained with its strings and slices.
 func (v *Volume) MutateAsync(ctx context.Context, by Caller, cmd command.Command) (Entry, error) {
 	// The error is dropped because the caller falls back to Mutate, which repeats the flush and reports it.
 	if flushForSetMtime(ctx, v.buffers, cmd) != nil {
@@ -97,7 +98,11 @@ func (v *Volume) applyAsync(ctx context.Context, by Caller, cmd command.Command)
 
 	// Admit refuses only the occasional mkdir in a cluster of several hosts. Their ranks create the same
 	// directories, and a host that is cut off with such a mkdir queued would lose all that it has put there.
-	if !s.Dirs.Admit(cmd.Kind(), v.Cluster.View().Layouts.SeveralHosts) {
+	//
+	// That mkdir still passes through the queue if it can, and waits there. One commit then flushes the queue, creates
+	// the directory and delegates it, which would otherwise take three.
+	mustConfirm := !s.Dirs.Admit(cmd.Kind(), v.Cluster.View().Layouts.SeveralHosts)
+	if dir := command.Paths(cmd)[0].Dir; mustConfirm && !s.Cache.IsHeld(dir) && !s.Dirs.Acquire(ctx, dir) {
 		return r, ErrMustCommit
 	}
 
@@ -116,6 +121,13 @@ func (v *Volume) applyAsync(ctx context.Context, by Caller, cmd command.Command)
 		if r.Errno != 0 && cmd.Kind() != command.KindCreate { // Open may find a use for an existing file
 			accounted.End(0, 0, r.Errno)
 			return r, r.Errno
+		}
+
+		// The kernel keeps the parent locked meanwhile, so no other program here can build on the new directory.
+		if r.Touched != nil && mustConfirm {
+			if applied, err := r.pending.Confirm(ctx); !applied {
+				return r, cmp.Or(err, ErrMustCommit)
+			}
 		}
 		if r.Touched != nil {
 			r.s = s

@@ -214,13 +214,14 @@ func (h *Handle) read(ctx context.Context, p []byte, off int64, relaxed bool, lo
 	}
 	defer func() { b.End(n, 0, err) }()
 
-	// Try the sources from the cheapest: a whole file that a directory scan has prefetched, the file's
-	// readahead, the targets. The first two may supply only a prefix, and leave it to the last to find the end of
+	// Try the sources from the cheapest: buffered writes, a whole file that a directory scan has prefetched, the file's
+	// readahead, the targets. The first three may supply only a prefix, and leave it to the last to find the end of
 	// the file and to report corruption. A released file has readahead of its own.
 	if _, _, released := h.f.size.get(); released && len(p) > 0 {
 		n, err = h.readWithinSize(ctx, p, off, readOptions{ahead: true, loan: loan})
 	} else {
-		if off == 0 {
+		n = h.readBuffered(p, off)
+		if n == 0 && off == 0 {
 			n = h.readSmallFile(ctx, p)
 		}
 		if n == 0 {

@@ -1,11 +1,16 @@
 package volume_test
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
+	"io"
+	"math/rand/v2"
 	"os"
+	"sync"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/timing"
@@ -13,6 +18,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/test/campaigns/simulate"
+	"github.com/benchfs/benchfs/test/support/tier"
 )
 
 // withHeldRoot runs test while mount a has the delegation of the root. Time stands still unless all are waiting, so a
@@ -218,6 +224,164 @@ func TestTakeoverCostsRequestsPerBatch(t *testing.T) {
 		defer a.mu.Unlock()
 		if time.Now().Before(a.cached[command.At{Dir: last.Ino}].until) {
 			t.Error("the first mount's kernel still has the attributes of a removed file")
+		}
+	})
+}
+
+// withHeldRootOnTwoHosts is like withHeldRoot for a cluster in which an occasional mkdir must be committed.
+func withHeldRootOnTwoHosts(t *testing.T, test func(t *testing.T, c *simulate.Cluster, a, b *mount)) {
+	synctest.Test(t, func(t *testing.T) {
+		c := simulate.Up(t, 2, 1, chunkBytes)
+		defer c.Down()
+		c.Nodes[1].CutPower(0) // another boot ID makes it another host
+		c.Nodes[1].Start()
+		time.Sleep(30 * time.Second)
+
+		a, b := newMount(t, c, "a", false), newMount(t, c, "b", false)
+		defer a.Close()
+		defer b.Close()
+		time.Sleep(5 * time.Second) // until the mounts have their leases
+		for i := range 8 {
+			a.appendTo(at(fmt.Sprint(i)), 1)
+		}
+		must(t, a.FlushCloses(t.Context()))
+		test(t, c, a, b)
+	})
+}
+
+func TestOccasionalMkdirTakesOneCommit(t *testing.T) {
+	withHeldRootOnTwoHosts(t, func(t *testing.T, _ *simulate.Cluster, a, b *mount) {
+		const dirs = 5
+		before := a.countRPCs()
+		for i := range dirs {
+			name := at(fmt.Sprint("dir", i))
+			must(t, a.mutate(&command.Mkdir{At: name, Mode: 0o755}))
+			a.mustQueueCreate(command.At{Dir: a.stat(name).Ino, Path: "file"})
+		}
+		if n := a.countRPCs() - before; n != dirs {
+			t.Errorf("%d requests for %d directories", n, dirs)
+		}
+
+		a.Abort()
+		time.Sleep(2 * timing.SessionTimeout)
+		if !b.stat(at(fmt.Sprint("dir", dirs-1))).Mode.IsDir() {
+			t.Error("the last mkdir was acknowledged before its commit")
+		}
+	})
+}
+
+// Two ranks create one directory, and the mount that holds its parent is cut off. Nothing counts as lost.
+func TestOvertakenMkdirFailsLikeAnyOther(t *testing.T) {
+	withHeldRootOnTwoHosts(t, func(t *testing.T, c *simulate.Cluster, a, b *mount) {
+		mkdir := func(m *mount) error { return m.mutate(&command.Mkdir{At: at("out"), Mode: 0o755}) }
+		c.Net.Isolate(a.name)
+		late := make(chan error, 1)
+		go func() { late <- mkdir(a) }()
+		synctest.Wait()
+		must(t, mkdir(b))
+		c.Net.Heal()
+
+		if err := <-late; !errors.Is(err, syscall.EEXIST) {
+			t.Errorf("the late mkdir = %v, want EEXIST", err)
+		}
+		if ours, theirs := a.stat(at("out")).Ino, b.stat(at("out")).Ino; ours != theirs {
+			t.Errorf("the mounts see the inodes %d and %d", ours, theirs)
+		}
+		must(t, a.FlushOps(t.Context(), 0))
+	})
+}
+
+// Like a linker, the program writes in any order and reads back. Flushes move the border of the stored data.
+func TestReadsOfBufferedWritesMatchModel(t *testing.T) {
+	withHeldRoot(t, func(t *testing.T, _ *simulate.Cluster, a, _ *mount) {
+		const fileBytes, maxCallBytes = 100 << 10, 20 << 10
+		r := rand.New(rand.NewPCG(tier.Seed(t), 0))
+		noise := makeNoise(fileBytes)
+		for file := range 30 {
+			h, _ := a.CreateAsync(t.Context(), asRoot, at(fmt.Sprint("out", file)), os.O_RDWR, 0o644, 0)
+			if h == nil {
+				t.Fatal("the create was not queued")
+			}
+			var model []byte
+			for step := range 20 {
+				data := noise[r.IntN(fileBytes-maxCallBytes):][:1+r.IntN(maxCallBytes)]
+				off := r.IntN(fileBytes)
+				write(t, h, data, int64(off))
+				model = append(model, make([]byte, max(off+len(data)-len(model), 0))...)
+				copy(model[off:], data)
+				if r.IntN(10) == 0 {
+					must(t, h.Flush(t.Context()))
+				}
+
+				got := bytes.Repeat([]byte{0xff}, 1+r.IntN(maxCallBytes))
+				off = r.IntN(len(model))
+				want := model[off:min(off+len(got), len(model))]
+				n, err := h.ReadAt(t.Context(), got, int64(off))
+				if err != nil && err != io.EOF || !bytes.Equal(got[:n], want) {
+					t.Fatalf("file %d, step %d: wrong data at %d: %d of %d bytes, %v", file, step, off, n, len(want), err)
+				}
+			}
+			must(t, errors.Join(h.Flush(t.Context()), h.Close()))
+		}
+	})
+}
+
+// The buffer serves a read only while no other mount can have written to the file.
+func TestReadOfBufferedWritesAfterRevocation(t *testing.T) {
+	withHeldRoot(t, func(t *testing.T, c *simulate.Cluster, a, b *mount) {
+		h, _ := a.CreateAsync(t.Context(), asRoot, at("file"), os.O_RDWR, 0o644, 0)
+		must(t, a.FlushOps(t.Context(), 0))
+		write(t, h, []byte("old"), 0)
+		got := make([]byte, 3)
+		if _, err := h.ReadAt(t.Context(), got, 0); err != nil || string(got) != "old" || !h.NeedsFlush() {
+			t.Errorf("read %q, %v; still buffered: %t", got, err, h.NeedsFlush())
+		}
+
+		c.Net.Isolate(a.name)
+		theirs := create(t, b.Volume, "file")
+		write(t, theirs, []byte("new"), 0)
+		must(t, errors.Join(theirs.Flush(t.Context()), theirs.Close()))
+		c.Net.Heal()
+		if _, err := h.ReadAt(t.Context(), got, 0); err == nil && string(got) != "new" {
+			t.Errorf("read %q after another mount's write", got)
+		}
+	})
+}
+
+// The leader must learn of the files that a mount has opened from its cache, before another mount can remove them.
+func TestRevocationsShareReportOfOpens(t *testing.T) {
+	const files = 50
+	withTwoMounts(t, files, func(t *testing.T, _ *simulate.Cluster, a, b *mount) {
+		time.Sleep(10 * time.Second)
+		b.readAll(files)
+		var handles []*volume.Handle
+		for i := range files {
+			h := b.OpenCached(t.Context(), root, b.stat(at(fmt.Sprint(i))).Ino, os.O_RDONLY)
+			if h == nil {
+				t.Fatal("the open needs the leader")
+			}
+			handles = append(handles, h)
+		}
+
+		before := b.countRPCs("meta.stream")
+		var removals sync.WaitGroup
+		for i := range files {
+			removals.Go(func() {
+				if _, err := a.Mutate(t.Context(), root, &command.Unlink{At: at(fmt.Sprint(i))}); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		removals.Wait()
+		if n := b.countRPCs("meta.stream") - before; n > files/5 {
+			t.Errorf("%d requests for %d open files", n, files)
+		}
+
+		time.Sleep(time.Minute) // for the garbage collector
+		for _, h := range handles {
+			if data, err := h.ReadAll(t.Context()); err != nil || len(data) != 1 {
+				t.Errorf("a removed file has %d bytes, %v", len(data), err)
+			}
 		}
 	})
 }

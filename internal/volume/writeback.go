@@ -143,6 +143,33 @@ func (w *writer) querySharing(ctx context.Context, query delegation.Query) {
 	}
 }
 
+// readBuffered fills a prefix of p from the file's buffered writes. It returns 0 if the caller must flush those and read
+// from the targets. Assemblers and linkers keep reading back what they write, which cost a build 20 requests per file.
+func (h *Handle) readBuffered(p []byte, off int64) int {
+	b := h.sessions.buffers.Find(h.attr.Ino)
+	if b == nil || h.flag&syscall.O_DIRECT != 0 {
+		return 0
+	}
+
+	// Cached attributes of the grant's generation prove that the grant has not been revoked, so that no other client
+	// can have written since.
+	e, isCached := h.sessions.CachedEntry(command.At{Dir: h.attr.Ino})
+	k := b.Sink.(*sink)
+	w := k.w.Load()
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	grant := w.state.Latest()
+	isCurrent := isCached && e.Attr.Generation == grant.Generation && k.w.Load() == w && k.since == grant.Since
+
+	// Another thread's unbuffered write may have passed the buffer, into what looks like a hole there.
+	if !isCurrent || !w.state.IsExclusive() || w.state.StoredSize() > off {
+		return 0
+	}
+	n := b.ReadAt(p, off)
+	h.sessions.Data.ReadBytes.Add(uint64(n))
+	return n
+}
+
 // statFlushed fetches the size, and returns only once the targets have all data up to that size.
 func (h *Handle) statFlushed(ctx context.Context) (posix.Attr, error) {
 	for {

@@ -38,6 +38,9 @@ type attributes struct {
 // EOF returns the size that the application sees.
 func (d *Delegation) EOF() int64 { return max(d.attrs.size, d.attrs.buffered) }
 
+// StoredSize returns the size without the buffered writes.
+func (d *Delegation) StoredSize() int64 { return d.attrs.size }
+
 func (a *attributes) startGeneration() {
 	a.end = 0
 	a.committed = 0

@@ -27,7 +27,8 @@ const (
 	streakGap = time.Second
 
 	// The ranks of a job create the same few directories. If a host is cut off with such a mkdir queued, another's
-	// succeeds, and all that the first has put there is lost. So across hosts, only a long run of them is queued.
+	// succeeds, and all that the first has put there is lost. So across hosts, they wait for their commits
+	// unless they come in a long run.
 	minMkdirStreak = 32
 
 	// Ranks also race to create lock files and markers. Those must not be acknowledged on one host and then lost to
@@ -102,7 +103,7 @@ func newDirDemand() dirDemand {
 	}
 }
 
-// Admit counts a mutation, and reports whether it may be queued.
+// Admit counts a mutation, and reports whether it may be acknowledged before its commit.
 func (d *Delegations) Admit(kind command.Kind, severalHosts bool) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -138,6 +138,14 @@ func (h *ReadOpens) hasUnreported(ino posix.Ino) bool {
 	return found || h.count[ino] > 0 && slices.Contains(h.reporting, ino)
 }
 
+// mark returns a positive number that is higher than all that it has returned before.
+func (h *ReadOpens) mark() uint64 {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.lastSeq++
+	return h.lastSeq
+}
+
 // pending reports whether there are updates to send.
 func (h *ReadOpens) pending() bool {
 	h.mu.Lock()

@@ -91,6 +91,8 @@ type batch struct {
 	writers []Reporter // to report
 	takenAt time.Time  // when sending began
 
+	unacknowledged map[int]bool // by index in ops; see [Pending.Confirm]; guarded by Queue.mu
+
 	applied chan struct{} // closed when all ops have been committed or have failed
 	errs    map[int]error // by index in ops; valid once applied is closed
 	done    chan struct{} // closed when the reports are committed too
@@ -100,6 +102,7 @@ func (q *Queue) openLocked() *batch {
 	if q.open == nil {
 		q.open = &batch{applied: make(chan struct{}), done: make(chan struct{})}
 		q.open.touched = map[posix.Ino]struct{}{}
+		q.open.unacknowledged = map[int]bool{}
 		q.open.errs = map[int]error{}
 		q.open.names = map[command.At]posix.Time{}
 		periodic.Wake(q.wake)
@@ -231,6 +234,35 @@ func (p Pending) Wait(ctx context.Context) error {
 		return err
 	}
 	return p.errs[p.index]
+}
+
+// Confirm commits an operation that no program has seen yet, so that its failure loses nothing. It reports whether the
+// leader has applied the operation. After an error that is unknown, and programs may see the operation in the cache.
+func (p Pending) Confirm(ctx context.Context) (applied bool, _ error) {
+	// If the operation fails before it is marked, it counts as lost like any other, which errs on the safe side.
+	p.setUnacknowledged(true)
+	defer p.setUnacknowledged(false)
+	err := p.q.await(ctx, p.applied, p.q.env.Cluster.Timeout)
+	if err == route.ErrSessionEnded {
+		err = route.Unavailable(err)
+	}
+	return err == nil && p.errs[p.index] == nil, err
+}
+
+func (p Pending) setUnacknowledged(value bool) {
+	p.q.mu.Lock()
+	defer p.q.mu.Unlock()
+	p.unacknowledged[p.index] = value
+}
+
+// withdraw takes a failed operation out of the cache, if [Pending.Confirm] is waiting for it, and reports whether it has.
+func (q *Queue) withdraw(b *batch, index int) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if b.unacknowledged[index] {
+		q.addReturnsLocked(q.cache.Reset())
+	}
+	return b.unacknowledged[index]
 }
 
 // IsQueued reports whether p is an operation whose outcome is not known. That never changes once its session has ended.
@@ -505,6 +537,12 @@ func (q *Queue) sendOps(b *batch, reports []command.WriteReport) (reportedAt uin
 		if q.ended.Load() || q.Ctx.Err() != nil || b.ops[first].Cmd.Kind() == command.KindLock {
 			q.recordLostOps(b.ops[first:], route.ErrSessionEnded)
 			return 0, err
+		}
+
+		if q.withdraw(b, first) {
+			b.errs[first] = err
+			first++
+			continue
 		}
 
 		// The application has been told that this operation succeeded, and the cache and later operations may build

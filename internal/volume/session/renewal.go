@@ -268,8 +268,9 @@ func (s *Session) reportOpens(ctx context.Context, ino posix.Ino, timeout time.D
 	if !s.Opens.hasUnreported(ino) {
 		return nil
 	}
+	since := s.Opens.mark()
 	for r := route.NewRetry(timeout); ; {
-		_, err := s.Renew(ctx)
+		err := s.renewSince(ctx, since)
 		if err == nil || route.IsDefinitive(err) {
 			return err
 		}
@@ -277,6 +278,25 @@ func (s *Session) reportOpens(ctx context.Context, ino posix.Ino, timeout time.D
 			return err
 		}
 	}
+}
+
+// renewSince renews the session, unless a renewal that began after the given result of [ReadOpens.mark] has succeeded.
+// The revocations of a whole tree arrive together, and thus share one request.
+func (s *Session) renewSince(ctx context.Context, mark uint64) error {
+	if err := s.renewing.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer s.renewing.Release(1)
+	if s.reportedMark >= mark {
+		return nil
+	}
+
+	next := s.Opens.mark()
+	if _, err := s.renewLocked(ctx); err != nil {
+		return err
+	}
+	s.reportedMark = next
+	return nil
 }
 
 // freshness tells how recently a mount is known to have received all its revocations.

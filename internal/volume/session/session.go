@@ -74,13 +74,14 @@ type Session struct {
 	HasQuotas atomic.Bool   // see [wire.QuotaState].Enabled
 	Reclaimed chan struct{} // closed by the caller once every lock of earlier sessions is reclaimed or lost
 
-	writers     Writers
-	atimes      pendingAtimes
-	freshness   freshness
-	caching     atomic.Bool         // HoldCache has registered the mount
-	renewing    *semaphore.Weighted // one renewal at a time
-	term        atomic.Uint64       // Raft term at the last renewal
-	probedLease atomic.Int64        // see NoticeExpiry
+	writers      Writers
+	atimes       pendingAtimes
+	freshness    freshness
+	caching      atomic.Bool         // HoldCache has registered the mount
+	renewing     *semaphore.Weighted // one renewal at a time
+	reportedMark uint64              // see renewSince; guarded by renewing
+	term         atomic.Uint64       // Raft term at the last renewal
+	probedLease  atomic.Int64        // see NoticeExpiry
 }
 
 // New returns the session that the leader has just opened under id. It does nothing before Start.

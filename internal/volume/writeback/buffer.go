@@ -166,6 +166,30 @@ func (b *Buffer) FileSize() int64 {
 	return b.batches[len(b.batches)-1].end
 }
 
+// ReadAt copies the file's bytes at offset off into p, up to the end of the file, and returns their number. It returns 0
+// unless there is just one batch, and all stored data lies before off. What that batch lacks is then a hole.
+func (b *Buffer) ReadAt(p []byte, off int64) int {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.stranded || len(b.batches) != 1 {
+		return 0
+	}
+	batch := b.batches[0]
+	if off < batch.base || off >= batch.end {
+		return 0
+	}
+
+	p = p[:min(int64(len(p)), batch.end-off)]
+	clear(p)
+	for _, s := range batch.spans {
+		r := command.Range{Off: max(s[0], off), End: min(s[1], off+int64(len(p)))}
+		for _, part := range batch.appendData(nil, r) {
+			r.Off += int64(copy(p[r.Off-off:], part))
+		}
+	}
+	return len(p)
+}
+
 func (b *Buffer) overlaps(off, end int64) bool {
 	if b == nil {
 		return false
