@@ -2,6 +2,7 @@ package volume_test
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -384,4 +385,27 @@ func TestRevocationsShareReportOfOpens(t *testing.T) {
 			}
 		}
 	})
+}
+
+// The mount is cut off until its call has been interrupted, or its session has expired. Either way the program knows.
+func TestFailedMkdirIsNoLoss(t *testing.T) {
+	for _, outage := range []time.Duration{0, 2 * timing.SessionTimeout} {
+		withHeldRootOnTwoHosts(t, func(t *testing.T, c *simulate.Cluster, a, b *mount) {
+			mkdir := &command.Mkdir{At: at("out"), Mode: 0o755}
+			c.Net.Isolate(a.name)
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			defer cancel()
+			if _, err := a.MutateAsync(ctx, asRoot, mkdir); err == nil {
+				t.Fatal("the mkdir was acknowledged")
+			}
+			must(t, b.mutate(mkdir))
+			time.Sleep(outage)
+			c.Net.Heal()
+			time.Sleep(timing.SessionTimeout)
+
+			if err := a.FlushOps(t.Context(), 0); err != nil {
+				t.Errorf("after an outage of %v, the commit of the queue = %v", outage, err)
+			}
+		})
+	}
 }

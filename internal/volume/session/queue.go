@@ -237,31 +237,31 @@ func (p Pending) Wait(ctx context.Context) error {
 }
 
 // Confirm commits an operation that no program has seen yet, so that its failure loses nothing. It reports whether the
-// leader has applied the operation. After an error that is unknown, and programs may see the operation in the cache.
+// leader has applied the operation. After an error the outcome is unknown, as for any command that has timed out.
 func (p Pending) Confirm(ctx context.Context) (applied bool, _ error) {
 	// If the operation fails before it is marked, it counts as lost like any other, which errs on the safe side.
-	p.setUnacknowledged(true)
-	defer p.setUnacknowledged(false)
-	err := p.q.await(ctx, p.applied, p.q.env.Cluster.Timeout)
-	if err == route.ErrSessionEnded {
-		err = route.Unavailable(err)
-	}
-	return err == nil && p.errs[p.index] == nil, err
-}
-
-func (p Pending) setUnacknowledged(value bool) {
 	p.q.mu.Lock()
-	defer p.q.mu.Unlock()
-	p.unacknowledged[p.index] = value
+	p.unacknowledged[p.index] = true
+	p.q.mu.Unlock()
+
+	err := p.q.await(ctx, p.applied, p.q.env.Cluster.Timeout)
+	if err == nil && p.errs[p.index] == nil {
+		return true, nil
+	}
+	if err == route.ErrSessionEnded {
+		return false, route.Unavailable(err)
+	}
+
+	// The operation has failed, or may still fail. It must leave the cache before the call returns, or other calls would
+	// build on it, and be lost with it.
+	p.q.returnDelegations(p.q.cache.Reset)
+	return false, err
 }
 
-// withdraw takes a failed operation out of the cache, if [Pending.Confirm] is waiting for it, and reports whether it has.
-func (q *Queue) withdraw(b *batch, index int) bool {
+// isUnacknowledged reports whether an operation of b has been passed to [Pending.Confirm].
+func (q *Queue) isUnacknowledged(b *batch, index int) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if b.unacknowledged[index] {
-		q.addReturnsLocked(q.cache.Reset())
-	}
 	return b.unacknowledged[index]
 }
 
@@ -535,11 +535,12 @@ func (q *Queue) sendOps(b *batch, reports []command.WriteReport) (reportedAt uin
 		// A refused lock ends the session too. Another client may have held the lock, so nothing that the program has
 		// done under it may take effect, which is just what the end of a session ensures.
 		if q.ended.Load() || q.Ctx.Err() != nil || b.ops[first].Cmd.Kind() == command.KindLock {
-			q.recordLostOps(b.ops[first:], route.ErrSessionEnded)
+			q.recordLostOps(b, first, len(b.ops), route.ErrSessionEnded)
 			return 0, err
 		}
 
-		if q.withdraw(b, first) {
+		// No program has been told that this operation succeeded, so nothing depends on it, and nothing is lost.
+		if q.isUnacknowledged(b, first) {
 			b.errs[first] = err
 			first++
 			continue
@@ -556,12 +557,12 @@ func (q *Queue) sendOps(b *batch, reports []command.WriteReport) (reportedAt uin
 		// The loss is recorded for fsync, and in errs for Pending.Wait. Only the handle of a new file calls that,
 		// hence the text. EIO is wrapped first because the first errno counts, and the cause, such as EEXIST, would
 		// make no sense as the result of a read or write.
-		q.recordLostOps(b.ops[first:first+1], err)
+		q.recordLostOps(b, first, first+1, err)
 		b.errs[first] = fmt.Errorf("%w: async create failed: %w", syscall.EIO, err)
 
 		// The leader must know before a later operation returns the delegation, or a snapshot could pass for whole.
 		if err := q.reportLostOp(b.ops[first].Cmd, reported); err != nil {
-			q.recordLostOps(b.ops[first+1:], route.ErrSessionEnded)
+			q.recordLostOps(b, first+1, len(b.ops), route.ErrSessionEnded)
 			return 0, err
 		}
 
@@ -613,12 +614,16 @@ func (q *Queue) dropPredictions(b *batch) {
 	}
 }
 
-// recordLostOps reports that acknowledged operations have failed.
-func (q *Queue) recordLostOps(ops []command.Op, cause error) {
-	for i := range ops {
+// recordLostOps reports that the operations of b from index first up to end have failed, if they were acknowledged.
+func (q *Queue) recordLostOps(b *batch, first, end int, cause error) {
+	ops := b.ops
+	for i := first; i < end; i++ {
+		if q.isUnacknowledged(b, i) {
+			continue
+		}
 		lost := command.Paths(ops[i].Cmd)
 
-		// The program may have unlocked the file already, and then nothing else would show that it has had a rival.
+		// Another client may have held the lock too. If the program has unlocked the file, nothing else would show that.
 		if l, ok := ops[i].Cmd.(*command.Lock); ok && l.Type != command.Unlock {
 			lost = []command.At{{Dir: l.Ino}}
 		}
