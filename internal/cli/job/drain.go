@@ -223,6 +223,9 @@ func undo(ctx context.Context, a *app.App, arg, id string) error {
 		return err
 	}
 	u, err := publish.Undo(ctx, location, id)
+	for _, line := range u.Warnings {
+		a.Warn(line)
+	}
 	if err != nil {
 		hint := "Fix the cause, and run 'benchfs drain recover' before you try again."
 		if errors.Is(err, publish.ErrNotKept) {

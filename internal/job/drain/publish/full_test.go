@@ -2,6 +2,7 @@ package publish
 
 import (
 	"os"
+	"path"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -133,4 +134,35 @@ func TestUndoSaysThatItsSetHasBegunAgain(t *testing.T) {
 		t.Errorf("Undo returned %+v, %v", u, err)
 	}
 	s.expectFiles("c=1")
+}
+
+func TestFailedRemovalOfSetIsReported(t *testing.T) {
+	s := newSite(t, local)
+	j := s.fail("c=0", "c=1")
+	var said string
+	j.warn = func(line string) { said += line }
+	j.setHook(func(op operation) error {
+		if op.call == "unlink" && path.Base(op.path) == "c" {
+			return unix.EBUSY
+		}
+		return nil
+	})
+	if j.MakeRoom(j.ctx, 1) || !strings.Contains(said, "tried to remove the old versions that were kept as 1") {
+		t.Errorf("the job said %q", said)
+	}
+}
+
+func TestSurvivorsOfStageOutStayIfNothingWouldHelp(t *testing.T) {
+	s := newSite(t, local)
+	killed := s.open(Options{Job: "out"})
+	must(t, killed.Announce(killed.ctx, killed.diff(parseModel("f=1"), nil).Files, nil))
+	s.recover()
+
+	j := s.drain("next")
+	if j.MakeRoomForFiles(j.ctx, 1<<60) {
+		t.Error("the survivors gave way to files that no disk has room for")
+	}
+	if !j.MakeRoom(j.ctx, 1) {
+		t.Error("the survivors did not give way to a small file")
+	}
 }

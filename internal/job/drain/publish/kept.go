@@ -264,19 +264,32 @@ func (d *Dest) makeRoom(ctx context.Context, need demand) (hasRemoved bool) {
 
 	isHopeless := !mayFree(append(describeSets(sets), victims...), need.shortfall)
 
+	// No job writes the survivors of a plain stage-out again, so they are not given up on the off chance.
+	if isHopeless {
+		victims = slices.DeleteFunc(victims, func(k Kept) bool { return !k.item.job.isDrain() })
+	}
+
 	// Survivors go first, since they are only a part of a state.
 	for _, s := range orderRemovals(sets, isHopeless || need.forSet != item{}) {
 		victims = append(victims, s.describe())
 	}
 
 	for _, k := range victims {
-		if d.removeKept(ctx, k.item) != nil {
-			continue
-		}
-
 		what := "the old versions that were kept as " + k.ID
 		if k.IsSurvivors {
 			what = "the survivors in " + k.Path
+		}
+
+		err := d.removeKept(ctx, k.item)
+		if errors.Is(err, ErrSuperseded) || ctx.Err() != nil {
+			break // no other removal could succeed
+		}
+		if err != nil {
+			// A part may be gone, and with its index a set can no longer be undone. The rest must not block all other
+			// removals, since it may stay for good, as when a reader on NFS keeps one of its files open.
+			d.warn("the destination is full; tried to remove " + what + ", which may be incomplete now: " +
+				store.DescribeError(err))
+			continue
 		}
 		d.warn("the destination is full; removed " + what + " to make room for new results")
 

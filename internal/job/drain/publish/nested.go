@@ -128,7 +128,8 @@ func (d *Dest) checkAncestor(ctx context.Context, location store.Location) error
 	if isPending, err := IsPending(ctx, location); !isPending {
 		return err
 	}
-	_, err = Recover(ctx, location, d.peers...)
+	r, err := Recover(ctx, location, d.peers...)
+	d.relayRecovery(location.Address(), r)
 	return ignoreDenied(err)
 }
 
@@ -246,7 +247,8 @@ func (d *Dest) checkNestedUndo(ctx context.Context, s *set) error {
 
 	dirs := slices.Sorted(maps.Keys(isChanged))
 	return forEach(ctx, len(dirs), func(i int) error {
-		_, _, err := d.CheckInner(ctx, dirs[i])
+		r, _, err := d.CheckInner(ctx, dirs[i])
+		d.relayRecovery(store.JoinAddress(d.location.Address(), dirs[i]), r)
 		return err
 	})
 }

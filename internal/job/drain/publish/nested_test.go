@@ -89,3 +89,43 @@ func TestUndoIsRefusedAroundAndInsideRunningDrain(t *testing.T) {
 	fail(&inner, "b=1", "b=2")
 	expectRefusal(&inner, outer)
 }
+
+// The user edits a file while its commit is interrupted. Whichever destination the next job opens, it names the edit.
+func TestConflictsOfOtherDestinationsAreNamed(t *testing.T) {
+	defer func(old time.Duration) { treeWatchPeriod = old }(treeWatchPeriod)
+	treeWatchPeriod = 300 * time.Millisecond
+
+	for _, relation := range []string{"peer", "inner"} {
+		first, edited := newSite(t, local), newSite(t, local)
+		a := &actor{}
+		var jobs []*job
+		for _, s := range []*site{first, edited} {
+			j, err := s.openAs(a, Options{Job: "killed", Exclusive: true})
+			must(t, err)
+			j.publish(parseModel("run/f=0"), "")
+			jobs = append(jobs, j)
+		}
+		isCommitted := false
+		a.setHook(func(op operation) error {
+			isCommitted = isCommitted || op.path == "run/f"
+			if isCommitted {
+				return errCrashed
+			}
+			return nil
+		})
+		_, err := commitAll(parseModel("run/f=1"), "", jobs...)
+		expectError(t, err, errCrashed)
+		must(t, edited.write("run/f", "the user's edit", false))
+
+		opened := first
+		if relation == "inner" {
+			opened = new(*edited)
+			opened.location.Path += "/run"
+		}
+		var said string
+		opened.open(Options{Job: "next", Exclusive: true, Warn: func(line string) { said += line }})
+		if !strings.Contains(said, edited.join("run/f.benchfs-conflict-")) {
+			t.Errorf("at the %s destination, the job said %q", relation, said)
+		}
+	}
+}

@@ -116,22 +116,24 @@ func (s *set) hashOthers(m manifest.Manifest) (sum uint64) {
 // addOtherLinks adds the paths in m that are hard links of the files that s has just kept, and that have not changed.
 // An undo makes a new inode, so it has to replace all names of the old one, or they would become separate files.
 func (s *set) addOtherLinks(kept []*oldFile, m manifest.Manifest) {
-	byGroup := map[string]*oldFile{}
+	// A group's name can outlive its file, as when a tool edits an object and keeps its metadata. As in a restore, links
+	// must agree in more than that name, or the undo would give a path another file's contents.
+	type inode struct {
+		group       string
+		size, mtime int64
+	}
+	identify := func(e *manifest.Entry) inode { return inode{e.LinkGroup, e.Size, int64(e.Mtime)} }
+
+	byInode := map[inode]*oldFile{}
 	for _, f := range kept {
 		if f.Recorded != nil && f.Recorded.LinkGroup != "" && f.Copy.Path != "" {
-			byGroup[f.Recorded.LinkGroup] = f
+			byInode[identify(f.Recorded)] = f
 		}
 	}
 
 	for name, e := range m {
-		f := byGroup[e.LinkGroup]
+		f := byInode[identify(&e)]
 		if f == nil || s.Files[name] != nil {
-			continue
-		}
-
-		// A group's name can outlive its file, as when a tool edits an object and keeps its metadata. As in a restore,
-		// links must agree in more than that, or the undo would give this path another file's contents.
-		if e.Size != f.Recorded.Size || e.Mtime != f.Recorded.Mtime {
 			continue
 		}
 
@@ -190,7 +192,7 @@ func (t *txn) keepOldVersions(ctx context.Context) error {
 	if t.mayMakeRoom(err) {
 		// A part of a set would let an undo mix two states.
 		t.dest.warn("there is no room to keep the old versions of the files that this job replaces, " +
-			"so 'benchfs drain undo' cannot bring them back")
+			"so 'benchfs drain undo' cannot bring them back; removing any that were already kept as " + t.Keep)
 		err = t.dest.removeKept(ctx, t.setItem())
 	}
 	if err != nil {

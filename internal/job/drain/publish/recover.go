@@ -5,7 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 
+	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/store/access"
 )
@@ -19,7 +21,7 @@ type Recovery struct {
 	Saved         []string   // those of Survivors that have just been created
 	Survivors     []string   // all directories of survivors, which are in the top
 	Kept          []Kept     // the sets, oldest first
-	Warnings      []string   // of [Recover], about what has been removed to make room
+	Warnings      []string   // of [Recover], about removals to make room, and about other destinations
 	Unfinished    int        // other jobs that are publishing there, or were killed while they did
 }
 
@@ -33,9 +35,35 @@ func Recover(ctx context.Context, location store.Location, peers ...string) (Rec
 	}
 
 	d.peers = peers
-	d.warn = func(line string) { d.recovery.Warnings = append(d.recovery.Warnings, line) }
+	d.collectWarnings()
 	err = d.wrap(d.recoverAll(ctx, items))
 	return d.recovery, errors.Join(err, d.Close(ctx, false))
+}
+
+// collectWarnings sends the warnings of d to [Recovery.Warnings].
+func (d *Dest) collectWarnings() {
+	var mu sync.Mutex
+	d.warn = func(line string) {
+		mu.Lock()
+		defer mu.Unlock()
+		d.recovery.Warnings = append(d.recovery.Warnings, line)
+	}
+}
+
+// relayRecovery passes on what the recovery of another destination has removed or renamed. No later job or command
+// could name that, since it would find nothing to recover there.
+func (d *Dest) relayRecovery(address string, r Recovery) {
+	for _, line := range r.Warnings {
+		d.warn(address + ": " + line)
+	}
+	for _, c := range r.Conflicts {
+		text := "conflict: " + filetree.Quote(store.JoinAddress(address, c.Path)) +
+			" was changed both in an earlier job and at the destination"
+		if c.SavedAs != "" {
+			text += "; the other version is saved as " + filetree.Quote(store.JoinAddress(address, c.SavedAs))
+		}
+		d.warn(text)
+	}
 }
 
 // ListEnclosing returns the locations above this one whose work areas are known to be in use, nearest first. [Recover]
@@ -379,6 +407,8 @@ func (d *Dest) concludeRecovery(ctx context.Context, t *txn) error {
 	if t.dest == d {
 		d.recovery.RolledForward = true
 		d.recovery.Conflicts = append(d.recovery.Conflicts, t.conflicts...)
+	} else {
+		d.relayRecovery(t.dest.location.Address(), Recovery{Conflicts: t.conflicts})
 	}
 
 	// A plain stage-out is complete with its one commit, and no later job would clean up after it.

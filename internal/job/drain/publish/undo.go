@@ -27,6 +27,7 @@ type Undone struct {
 	Lost      []string // paths that are left as they are, because their old versions no longer exist
 	IsPartial bool     // the set lacks its first transactions, whose changes therefore stay
 	HasGap    bool     // other paths may have changed since the set was made, and those changes stay
+	Warnings  []string // as in [Recovery]; also set if the undo fails
 }
 
 // Undo brings back what a set has replaced or removed, and removes what it has added. It destroys nothing, since it
@@ -42,7 +43,9 @@ func Undo(ctx context.Context, location store.Location, id string) (Undone, erro
 		return Undone{}, fmt.Errorf("%s: %w", location, ErrNotKept)
 	}
 
+	d.collectWarnings()
 	undone, err := d.undo(ctx, items, id)
+	undone.Warnings = d.recovery.Warnings
 	return undone, errors.Join(err, d.Close(ctx, false))
 }
 

@@ -253,6 +253,9 @@ func (e *Engine) checkStorage(ctx context.Context, o *output) error {
 
 // reportRecovery tells what has been recovered in the directory top of a destination.
 func (e *Engine) reportRecovery(o *output, top string, r publish.Recovery) {
+	for _, line := range r.Warnings {
+		e.options.Warn(o.quotePath(top) + ": " + line)
+	}
 	if r.TakenFrom != "" {
 		e.options.Warn("took over " + o.quotePath(top) + " from " + r.TakenFrom +
 			"; if that job is still running, it will stop")

@@ -118,8 +118,14 @@ func (l *lastRound) summarize(ctx context.Context) (result Result) {
 // l.undoSet. After a takeover, each predecessor that has seen the failure may have left a set too.
 func (l *lastRound) reportKept(ctx context.Context) {
 	kept := map[*part][]publish.Kept{}
+	isComplete := true
 	for _, p := range l.all {
-		kept[p] = l.listUndoable(ctx, p)
+		sets, err := l.listUndoable(ctx, p)
+		if err != nil {
+			l.options.Warn("cannot tell whether old versions are kept; 'benchfs drain kept' lists them: " + err.Error())
+			isComplete = false
+		}
+		kept[p] = sets
 	}
 
 	states := l.listEarlierStates(kept)
@@ -127,22 +133,23 @@ func (l *lastRound) reportKept(ctx context.Context) {
 		p.result.Undo = chooseUndos(kept[p], l.undoSet, states)
 
 		// If there is nothing to go back to, a set of added files would keep the work area in place for nothing.
-		if len(states) == 0 && hasSet(kept[p], l.undoSet) && p.result.Failure == nil {
+		// But the undo of a destination that could not be listed needs this one to go back to the same snapshot.
+		if isComplete && len(states) == 0 && hasSet(kept[p], l.undoSet) && p.result.Failure == nil {
 			_ = p.dest.Drop(ctx, l.undoSet)
 		}
 	}
 }
 
 // listUndoable returns the job's sets at a destination, except those that a round without a failure has followed.
-func (l *lastRound) listUndoable(ctx context.Context, p *part) []publish.Kept {
+func (l *lastRound) listUndoable(ctx context.Context, p *part) ([]publish.Kept, error) {
 	if p.dest == nil {
-		return nil
+		return nil, nil
 	}
 	sets, err := p.dest.ListOwnKept(ctx)
 	if err != nil {
-		return nil // 'benchfs drain kept' can still list them
+		return nil, err
 	}
-	return slices.DeleteFunc(sets, func(s publish.Kept) bool { return p.hasMovedOn && s.ID != l.undoSet })
+	return slices.DeleteFunc(sets, func(s publish.Kept) bool { return p.hasMovedOn && s.ID != l.undoSet }), nil
 }
 
 func hasSet(sets []publish.Kept, id string) bool {
