@@ -102,6 +102,14 @@ func testDestination(t *testing.T, server *storage.Server) {
 		mustSucceed(t, err)
 	}
 
+	// Survivors that have been removed must not come back as results, not even as empty directories.
+	_, err := run(0, "", `mkdir -p out/dir/sub; echo 1 >out/dir/sub/file; echo 1 >out/file
+		BENCHFS_FAILPOINTS=publish.record.before=kill benchfs stage out $DST/killed:/out || [ $? = 137 ]
+		benchfs drain recover $DST/killed | grep benchfs-partial-; benchfs drain kept --remove $DST/killed`)
+	mustSucceed(t, err)
+	_, err = run(1, "--drain $DST/killed:/out", `find out; test -z "$(ls -A out)"`)
+	mustSucceed(t, err)
+
 	// The job removes an empty directory, which another program has replaced by a file. Then the job replaces a
 	// directory into which that program has put a file.
 	if server.IsS3 {

@@ -321,7 +321,36 @@ func (b *bucket) destroy(ctx context.Context, it item) error {
 			names = append(names, e.Path)
 		}
 	}
-	return b.discard(ctx, names...)
+	if err := b.discard(ctx, names...); err != nil || it.role != roleSurvivors || b.cannotDelete.Load() {
+		return err
+	}
+
+	// SeaweedFS has real directories, and keeps one whose marker is deleted before its contents. Survivors lie among the
+	// results, so the next job would restore their empty directories.
+	for _, markers := range slices.Backward(listMarkersByDepth(b.locate(it), names)) {
+		if err := b.discard(ctx, markers...); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// listMarkersByDepth returns the markers of top and of all directories between top and the keys, which are below it.
+// Element i has those that are i levels below top.
+func listMarkersByDepth(top string, keys []string) [][]string {
+	levels := [][]string{{top + "/"}}
+	seen := map[string]bool{}
+	for _, key := range keys {
+		for dir := path.Dir(key); strings.HasPrefix(dir, top+"/") && !seen[dir]; dir = path.Dir(dir) {
+			seen[dir] = true
+			depth := strings.Count(dir[len(top):], "/")
+			for len(levels) <= depth {
+				levels = append(levels, nil)
+			}
+			levels[depth] = append(levels[depth], dir+"/")
+		}
+	}
+	return levels
 }
 
 func (b *bucket) openRange(ctx context.Context, name string, off, length int64) (io.ReadCloser, error) {
