@@ -177,6 +177,7 @@ func TestRPCBudgets(t *testing.T) {
 		})
 	})
 	t.Run("read again", func(t *testing.T) {
+		tier.Require(t, tier.Long) // package volume tests the same in virtual time
 		const files = 2000
 		for i := range files {
 			mustSucceed(t, os.WriteFile(fmt.Sprint(w.dirs[0], "/d", i), []byte("sample"), 0o644))
@@ -187,11 +188,7 @@ func TestRPCBudgets(t *testing.T) {
 			return errors.Join(err, readErr, f.Close())
 		}
 		w.checkBudget(t, files, 1, all[:1], read)
-		idle := 15 * time.Second // until the leases have lapsed
-		if tier.Is(tier.Long) {
-			idle = 10 * time.Minute
-		}
-		time.Sleep(idle)
+		time.Sleep(10 * time.Minute) // far beyond the leases
 		w.checkBudget(t, files, 0.01, all[:1], read)
 	})
 }

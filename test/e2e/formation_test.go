@@ -14,7 +14,10 @@ import (
 
 // The start takes all CPUs of a small machine, so this test does not run in parallel with others.
 func TestManyNodesStartAtOnce(t *testing.T) {
-	const nodes = 64
+	nodes := 24
+	if tier.Is(tier.Long) {
+		nodes = 64
+	}
 	c := Up(t, nodes, "BENCHFS_METRICS_NICE=10") // the default
 	if got := len(clusterStatus(t, c.Client()).Nodes); got != nodes {
 		t.Errorf("the cluster has %d nodes, want %d", got, nodes)
