@@ -319,7 +319,7 @@ func TestReadsOfBufferedWritesMatchModel(t *testing.T) {
 				want := model[off:min(off+len(got), len(model))]
 				n, err := h.ReadAt(t.Context(), got, int64(off))
 				if err != nil && err != io.EOF || !bytes.Equal(got[:n], want) {
-					t.Fatalf("file %d, step %d: wrong data at %d: %d of %d bytes, %v", file, step, off, n, len(want), err)
+					t.Fatalf("file %d, step %d: wrong data in %d bytes at %d: %v", file, step, n, off, err)
 				}
 			}
 			must(t, errors.Join(h.Flush(t.Context()), h.Close()))

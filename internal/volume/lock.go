@@ -121,9 +121,9 @@ func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, 
 func (v *Volume) FindVersion(ctx context.Context, ino posix.Ino) uint64 {
 	if s := v.findCachingSession(); s != nil {
 		if in, _, ok := s.Cache.Lookup(ino, ""); ok {
-			// A file whose create we have queued has version 0 in the cache. Callers take 0 for "unknown", and would evict
-			// the file's pages at each lock. No real file has version 1, and another client's write makes us fetch the
-			// real version.
+			// A file whose create we have queued has version 0 in the cache. Callers take 0 for "unknown", and would
+			// evict the file's pages at each lock. No real file has version 1, and another client's write makes us
+			// fetch the real version.
 			return max(in.Attr.Version, 1)
 		}
 	}

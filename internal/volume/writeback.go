@@ -143,11 +143,12 @@ func (w *writer) querySharing(ctx context.Context, query delegation.Query) {
 	}
 }
 
-// readBuffered fills a prefix of p from the file's buffered writes. It returns 0 if the caller must flush those and read
-// from the targets. Assemblers and linkers keep reading back what they write, which cost a build 20 requests per file.
+// readBuffered fills a prefix of p from the file's buffered writes. It returns 0 if the caller must flush those and
+// read from the targets. Assemblers and linkers keep reading back what they write, which cost a build 20 requests per
+// file.
 func (h *Handle) readBuffered(p []byte, off int64) int {
-	// Buffered writes can still fail, as on a full disk. A writer learns of that from its close, but a mere reader would
-	// never know that it has seen data which the file does not have.
+	// Buffered writes can still fail, as on a full disk. A writer learns of that from its close, but a mere reader
+	// would never know that it has seen data which the file does not have.
 	b := h.sessions.buffers.Find(h.attr.Ino)
 	if b == nil || !h.writable() || h.flag&syscall.O_DIRECT != 0 {
 		return 0

@@ -249,8 +249,9 @@ func fillAttr(out *fuse.Attr, a *posix.Attr) {
 // file sends a request for each block.
 const readBlockBytes = 64 << 10
 
-// dirBlockBytes is the smallest buffer that glibc's opendir uses. It takes a larger one if st_blksize says so, and recent
-// kernels allocate as much again for each getdents. At 1 MiB, those allocations were half of the CPU time of rm -r.
+// dirBlockBytes is the smallest buffer that glibc's opendir uses. It takes a larger one if st_blksize says so, and
+// recent kernels allocate as much again for each getdents. At 1 MiB, those allocations were half of the CPU time of rm
+// -r.
 const dirBlockBytes = 32 << 10
 
 // chooseBlockSize returns st_blksize, from which Python and other runtimes derive the size of a file's buffer.

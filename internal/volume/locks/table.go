@@ -197,7 +197,7 @@ func (t *Table) submitLocked(h File, l command.Lock) *lockRequest {
 
 // RecordSync makes the next unlock or downgrade by each current owner of ino commit the queued operations.
 //
-// A program that syncs a file under its lock is running a transaction, and may complete that with a change of names.
+// A program that syncs a file under its lock is running a transaction, and may complete that with a metadata operation.
 // SQLite does so by removing its journal, without another fsync. If a killed mount lost that removal, the next holder
 // of the lock would roll back a transaction that has been reported as committed.
 func (t *Table) RecordSync(ino posix.Ino) {

@@ -252,8 +252,8 @@ func (p Pending) Confirm(ctx context.Context) (applied bool, _ error) {
 		return false, route.Unavailable(err)
 	}
 
-	// The operation has failed, or may still fail. It must leave the cache before the call returns, or other calls would
-	// build on it, and be lost with it.
+	// The operation has failed, or may still fail. It must leave the cache before the call returns, or other calls
+	// would build on it, and be lost with it.
 	p.q.returnDelegations(p.q.cache.Reset)
 	return false, err
 }
@@ -623,7 +623,8 @@ func (q *Queue) recordLostOps(b *batch, first, end int, cause error) {
 		}
 		lost := command.Paths(ops[i].Cmd)
 
-		// Another client may have held the lock too. If the program has unlocked the file, nothing else would show that.
+		// Another client may have held the lock too. If the program has unlocked the file, nothing else would show
+		// that.
 		if l, ok := ops[i].Cmd.(*command.Lock); ok && l.Type != command.Unlock {
 			lost = []command.At{{Dir: l.Ino}}
 		}

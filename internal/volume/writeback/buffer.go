@@ -166,8 +166,8 @@ func (b *Buffer) FileSize() int64 {
 	return b.batches[len(b.batches)-1].end
 }
 
-// ReadAt copies the file's bytes at offset off into p, up to the end of the file, and returns their number. It returns 0
-// unless there is just one batch, and all stored data lies before off. What that batch lacks is then a hole.
+// ReadAt copies the file's bytes at offset off into p, up to the end of the file, and returns their number. It returns
+// 0 unless there is just one batch, and all stored data lies before off. What that batch lacks is then a hole.
 func (b *Buffer) ReadAt(p []byte, off int64) int {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -42,3 +42,26 @@ lost  s     4          3          2          1          1`
 		}
 	}
 }
+
+func TestFormatPrograms(t *testing.T) {
+	const result = `
+New seeds: 1
+Real programs: seconds, and BenchFS's ratios
+row         benchfs-1  per
+real.untar  1.26       row group
+Speed against moosefs-1: geometric mean 1.25
+
+Targets`
+	const want = `| row | benchfs-1 | per |
+|---|--:|--:|
+| real.untar | 1.26 | row group |
+
+Speed against moosefs-1: geometric mean 1.25 (link).
+`
+	if got, err := formatPrograms(result, "link"); got != want || err != nil {
+		t.Errorf("got %q, %v, want %q", got, err, want)
+	}
+	if _, err := formatPrograms(strings.Replace(result, "New", "Chosen", 1), "link"); err == nil {
+		t.Error("figures from chosen seeds were accepted")
+	}
+}

@@ -325,8 +325,8 @@ func (b *bucket) destroy(ctx context.Context, it item) error {
 		return err
 	}
 
-	// SeaweedFS has real directories, and keeps one whose marker is deleted before its contents. Survivors lie among the
-	// results, so the next job would restore their empty directories.
+	// SeaweedFS has real directories, and keeps one whose marker is deleted before its contents. Survivors lie among
+	// the results, so the next job would restore their empty directories.
 	for _, markers := range slices.Backward(listMarkersByDepth(b.locate(it), names)) {
 		if err := b.discard(ctx, markers...); err != nil {
 			return err

@@ -116,8 +116,8 @@ func (s *set) hashOthers(m manifest.Manifest) (sum uint64) {
 // addOtherLinks adds the paths in m that are hard links of the files that s has just kept, and that have not changed.
 // An undo makes a new inode, so it has to replace all names of the old one, or they would become separate files.
 func (s *set) addOtherLinks(kept []*oldFile, m manifest.Manifest) {
-	// A group's name can outlive its file, as when a tool edits an object and keeps its metadata. As in a restore, links
-	// must agree in more than that name, or the undo would give a path another file's contents.
+	// A group's name can outlive its file, as when a tool edits an object and keeps its metadata. As in a restore,
+	// links must agree in more than that name, or the undo would give a path another file's contents.
 	type inode struct {
 		group       string
 		size, mtime int64
