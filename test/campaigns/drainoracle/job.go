@@ -56,10 +56,11 @@ type job struct {
 	hurryUntil   atomic.Int64       // the number of steps that the plan waits for
 	failedWaits  []interval
 
-	latest     sample // of the destination
-	advances   int    // how often that has changed
-	nextSample time.Time
-	struck     bool // a fault that is not harmless has been delivered
+	latest       sample  // of the destination
+	advances     int     // how often that has changed
+	sampleErrors []error // since the last sample that has succeeded
+	nextSample   time.Time
+	struck       bool // a fault that is not harmless has been delivered
 
 	hasBallast bool
 	reader     reader
@@ -323,8 +324,10 @@ func (j *job) sampleLive(when string) bool {
 		j.advances++
 	}
 	if err != nil {
+		j.sampleErrors = append(j.sampleErrors, err)
 		return false
 	}
+	j.sampleErrors = nil
 
 	j.reader.stored.Store(&stored)
 	previous := j.latest
@@ -352,7 +355,7 @@ func (j *job) await(what string, condition func() bool) bool {
 		}
 		if time.Since(start) > timeout {
 			if !j.struck {
-				j.report(stalled, "waited %v for %s", timeout, what)
+				j.report(stalled, "waited %v for %s; samples since the last good one: %v", timeout, what, j.sampleErrors)
 			}
 			break
 		}
