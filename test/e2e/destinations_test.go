@@ -131,7 +131,7 @@ func testDestination(t *testing.T, server *storage.Server) {
 func connectStorage(t *testing.T, site *hosts.Site, server *storage.Server) string {
 	if !server.IsS3 {
 		mustSucceed(t, server.Bind(site))
-		return "DST=" + storage.HostDir
+		return "export DST=" + storage.HostDir
 	}
 
 	l, err := site.Hosts[0].Listen()
