@@ -107,7 +107,7 @@ func testDestination(t *testing.T, server *storage.Server) {
 		BENCHFS_FAILPOINTS=publish.record.before=kill benchfs stage out $DST/killed:/out || [ $? = 137 ]
 		benchfs drain recover $DST/killed | grep benchfs-partial-; benchfs drain kept --remove $DST/killed`)
 	mustSucceed(t, err)
-	_, err = run(1, "--drain $DST/killed:/out", `find out; test -z "$(ls -A out)"`)
+	_, err = run(1, "--drain $DST/killed:/out", `find out; names=$(ls -A out); test -z "$names"`)
 	mustSucceed(t, err)
 
 	// The job removes an empty directory, which another program has replaced by a file. Then the job replaces a

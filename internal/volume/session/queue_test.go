@@ -150,7 +150,8 @@ func TestSlowCommitMakesOperationsSynchronous(t *testing.T) {
 func TestLostCreateFailsSync(t *testing.T) {
 	const file = 8
 	s := newTestSession(t)
-	s.Queue.recordLostOps([]command.Op{{Cmd: create("f"), Ino: file}}, syscall.EEXIST)
+	ops := []command.Op{{Cmd: create("f"), Ino: file}}
+	s.Queue.recordLostOps(&batch{ops: ops}, 0, len(ops), syscall.EEXIST)
 	for _, ino := range []posix.Ino{dir, file} {
 		if err := s.env.SyncErrors.Take(ino); !errors.Is(err, syscall.EIO) {
 			t.Errorf("Take(%d) = %v, want EIO", ino, err)
@@ -165,7 +166,8 @@ func TestFailedCreateKeepsInos(t *testing.T) {
 	if !s.Dirs.mayReleaseInos() {
 		t.Fatal("the session would keep its inode numbers, although nothing has failed")
 	}
-	s.Queue.recordLostOps([]command.Op{{Cmd: &command.Create{}, Ino: 10}}, syscall.EIO)
+	ops := []command.Op{{Cmd: &command.Create{}, Ino: 10}}
+	s.Queue.recordLostOps(&batch{ops: ops}, 0, len(ops), syscall.EIO)
 	if s.Dirs.mayReleaseInos() {
 		t.Error("the session would release its inode numbers after a failed create")
 	}

@@ -355,7 +355,7 @@ func (j *job) await(what string, condition func() bool) bool {
 		}
 		if time.Since(start) > timeout {
 			if !j.struck {
-				j.report(stalled, "waited %v for %s; samples since the last good one: %v", timeout, what, j.sampleErrors)
+				j.report(stalled, "waited %v for %s; failed samples: %v", timeout, what, j.sampleErrors)
 			}
 			break
 		}
