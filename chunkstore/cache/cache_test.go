@@ -180,8 +180,9 @@ func TestSupersededWriteIsNotCached(t *testing.T) {
 
 func TestLargeReadIsCachedOnlyIfRepeated(t *testing.T) {
 	f := newFixture(t)
-	for i, want := range []int64{0, chunkBytes} {
-		_, err := f.ReadAt(t.Context(), chunkmeta.ID{}, make([]byte, chunkBytes), 0)
+	const kernelReadBytes = 128 << 10
+	for i, want := range []int64{0, kernelReadBytes} {
+		_, err := f.ReadAt(t.Context(), chunkmeta.ID{}, make([]byte, kernelReadBytes), 0)
 		if err != nil || f.Bytes() != want {
 			t.Errorf("read %d: %v; %d bytes are cached, want %d", i+1, err, f.Bytes(), want)
 		}

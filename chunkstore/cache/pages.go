@@ -15,7 +15,8 @@ const (
 	pageBytes   = pageSectors * sectorBytes
 
 	// A read of this many pages is rarely repeated, and copying it into new memory costs as much CPU as the read.
-	streamPages = 1 << 20 / pageBytes
+	// The value is what the kernel reads around a page fault. With 1 MiB, real.records_memmap takes 17 % longer.
+	streamPages = 128 << 10 / pageBytes
 )
 
 // sectorMask is a set of sectors within a page.

@@ -246,7 +246,8 @@ func fillAttr(out *fuse.Attr, a *posix.Attr) {
 }
 
 // readBlockBytes is a compromise. A program that seeks reads this much for each record, and one that scans an uncached
-// file sends a request for each block.
+// file sends a request for each block. With 16 KiB, real.records_seek moved a third of the bytes but was no faster, and
+// records of 21 KiB took almost twice as long, since Python then reads each with two calls.
 const readBlockBytes = 64 << 10
 
 // dirBlockBytes is the smallest buffer that glibc's opendir uses. It takes a larger one if st_blksize says so, and
