@@ -98,7 +98,7 @@ func (l *leader) checkDelegate(ctx context.Context, h command.Header, m *command
 	return l.passGates(ctx, &command.Entry{Header: h, Cmd: m})
 }
 
-// delegate grants a session a directory delegation. It returns EBUSY if others use the directory.
+// delegate grants a session a directory delegation. Its refusals are those of clearDirectory.
 func (l *leader) delegate(ctx context.Context, e *command.Entry, m *command.Delegate) (*wire.MutateReply, error) {
 	if err := l.checkDelegate(ctx, e.Header, m); err != nil {
 		return nil, err
@@ -139,7 +139,8 @@ func (l *leader) delegate(ctx context.Context, e *command.Entry, m *command.Dele
 }
 
 // clearDirectory revokes what other sessions cache of the directory and its files. For an exclusive delegation, it
-// returns EBUSY unless that completes within maxDelegateWait and session's own cache is current.
+// returns EBUSY if others use the directory, and [command.ErrStillCached] unless all caches, including session's own,
+// are current within maxDelegateWait.
 func (l *leader) clearDirectory(ctx context.Context, session uint64, m *command.Delegate) error {
 	// A share needs no wait, because each reservation clears its own name. But reservations are refused while
 	// others cache the listing, so its revocation is started now and overlaps with the commit.
@@ -147,11 +148,25 @@ func (l *leader) clearDirectory(ctx context.Context, session uint64, m *command.
 		l.caps.ClearListing(session, m.Dir, time.Now())
 		return nil
 	}
-	cleared, err := l.clearDirectories(ctx, session, []posix.Ino{m.Dir}, maxDelegateWait)
-	if err == nil && cleared == nil {
+	now := time.Now()
+	recalls, ok := l.caps.ClearDirectory(session, m.Dir, now)
+	if !ok {
 		return syscall.EBUSY
 	}
-	return err
+	return awaitCleared(ctx, recalls, now.Add(maxDelegateWait))
+}
+
+// awaitCleared returns [command.ErrStillCached] unless all recalls are done by the deadline.
+func awaitCleared(ctx context.Context, recalls []*caps.Revocation, deadline time.Time) error {
+	for _, r := range recalls {
+		if err := waitUntil(ctx, r.Done(), deadline); err != nil {
+			return err
+		}
+		if !r.IsDone() {
+			return command.ErrStillCached
+		}
+	}
+	return nil
 }
 
 // clearDirectories prepares dirs for exclusive delegations, and returns those that are ready within the given time.
@@ -168,14 +183,14 @@ func (l *leader) clearDirectories(
 	}
 	for _, dir := range dirs {
 		waits, ok := recalls[dir]
-		for _, r := range waits {
-			if err := waitUntil(ctx, r.Done(), now.Add(limit)); err != nil {
-				return nil, err
-			}
-			ok = ok && r.IsDone()
+		if !ok {
+			continue
 		}
-		if ok {
+		err := awaitCleared(ctx, waits, now.Add(limit))
+		if err == nil {
 			cleared = append(cleared, dir)
+		} else if err != command.ErrStillCached {
+			return nil, err
 		}
 	}
 	return cleared, nil

@@ -1,6 +1,8 @@
 package command
 
 import (
+	"syscall"
+
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -12,6 +14,9 @@ type Delegate struct {
 	Dir    posix.Ino
 	Shared bool // with other sessions: it covers only the names that the leader then reserves
 }
+
+// ErrStillCached refuses a [Delegate] only because some session has yet to drop what it caches of the directory.
+const ErrStillCached = syscall.EALREADY
 
 // DelegateMany is like an exclusive [Delegate] of each directory, but skips those that cannot be delegated at once.
 type DelegateMany struct{ Dirs []posix.Ino }

@@ -149,14 +149,20 @@ func (d *Delegations) recordNeed(dir posix.Ino) bool {
 
 // backOff records a refusal or a recall, and keeps the request from being sent again for at least the given time.
 func (d *Delegations) backOff(request command.Delegate, atLeast time.Duration) {
+	d.postpone(request, atLeast)
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	now := time.Now()
-	d.demand.contention.RecordConflict(now)
+	d.demand.contention.RecordConflict(time.Now())
+}
+
+// postpone is like backOff, but has no effect on the requests for other directories.
+func (d *Delegations) postpone(request command.Delegate, atLeast time.Duration) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
 	if d.demand.requests[request] == nil {
 		d.demand.requests[request] = new(demand.New(&requestPolicy))
 	}
-	d.demand.requests[request].RecordCostlyConflict(now, atLeast)
+	d.demand.requests[request].RecordCostlyConflict(time.Now(), atLeast)
 }
 
 // backOffAll suspends all requests.
@@ -357,10 +363,16 @@ func (d *Delegations) request(
 		d.returnDelegation(dir)
 	}
 
-	// EOPNOTSUPP means that the cluster has caching turned off, so other directories would be refused as well.
-	if route.IsErrno(err, syscall.EOPNOTSUPP) {
+	switch {
+	case route.IsErrno(err, syscall.EOPNOTSUPP):
+		// The cluster has caching turned off, so other directories would be refused as well.
 		d.backOffAll()
-	} else {
+	case route.IsErrno(err, command.ErrStillCached):
+		// No other mount is changing the directory, so this says nothing against requesting others. A tree that
+		// another host has just left gives many of these refusals in a row. If they count, real.rm_rf takes a fifth
+		// longer.
+		d.postpone(request, refusalBackoff)
+	default:
 		d.backOff(request, refusalBackoff)
 	}
 	return false

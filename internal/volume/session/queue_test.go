@@ -241,3 +241,27 @@ func TestConflictsLimitRequestsToRepeatedDirectories(t *testing.T) {
 		}
 	})
 }
+
+func TestOnlyContendedDirectoriesLimitOtherRequests(t *testing.T) {
+	for refusal, wantOthers := range map[syscall.Errno]bool{syscall.EBUSY: false, command.ErrStillCached: true} {
+		synctest.Test(t, func(t *testing.T) {
+			d := newTestSession(t).Dirs
+			d.mutate = func(context.Context, time.Duration, *posix.Cred, command.Command) (wire.MutateReply, error) {
+				return wire.MutateReply{}, wire.Fail(refusal)
+			}
+			for range minStreak {
+				d.Admit(command.KindUnlink, true)
+			}
+			for other := range posix.Ino(maxConflicts) {
+				d.request(t.Context(), command.Delegate{Dir: dir + 1 + other}, nil)
+			}
+
+			if d.Wants(dir + 1) {
+				t.Errorf("after %v, the directory is requested again at once", refusal)
+			}
+			if got := d.recordNeed(dir) && d.Wants(dir); got != wantOthers {
+				t.Errorf("after %v, another directory is requested: %t, want %t", refusal, got, wantOthers)
+			}
+		})
+	}
+}
