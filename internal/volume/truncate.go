@@ -14,7 +14,12 @@ import (
 // A truncation normally begins a new generation of the file, so that readers, snapshots and delayed writes can tell
 // the old data from the new. That needs the leader. This file has the two cases that discard nothing which any of them
 // can know of: extending a file, and emptying one whose data has not been reported yet. It also has two ways to make
-// the other cases cheaper: returnForTruncation and emptyByOpen.
+// the other cases cheaper. The first row that applies is used:
+//
+//	the file grows, in a delegated directory   tryExtend            queued, no request
+//	it is emptied, and nothing was reported    tryEmpty             one request to its chunk
+//	it is emptied through a handle             emptyByOpen          one commit, which includes the next grant
+//	anything else                              returnForTruncation  one commit, and no recall of our own grant
 
 // hasPlainGrant reports whether a truncation through the handle may take one of this file's shortcuts.
 func (h *Handle) hasPlainGrant() bool {
@@ -32,10 +37,13 @@ func (h *Handle) tryExtend(ctx context.Context, size int64) (done bool, err erro
 		return false, nil
 	}
 	accounted := h.account.BeginUnlimited()
-	err = h.modify(ctx, command.AcquireWrite{Exclusive: true}, nil, func(m *mutation) error {
+	extend := func(m *mutation) error {
 		done = size >= m.start.EOF && h.queueExtension(ctx, m, size)
 		return nil
-	})
+	}
+
+	// The grant may have ended since the test above, and the file may even have been released.
+	err = h.withResident(ctx, func() error { return h.modify(ctx, command.AcquireWrite{Exclusive: true}, nil, extend) })
 	if done || err != nil {
 		accounted.End(0, 0, err)
 	}

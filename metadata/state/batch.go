@@ -30,6 +30,8 @@ func (c *applier) applyBatch(m *command.Batch) command.Result {
 			return command.Result{Applied: i}
 		}
 	}
+
+	// Up to here the results have no version. The mount takes one as proof that its reports were applied.
 	if len(m.Reports) == 0 {
 		return command.Result{Applied: len(m.Ops)}
 	}
@@ -105,7 +107,7 @@ func (c *applier) skipIno() {
 }
 
 // checkOp refuses an operation that could undo another client's work. That is possible only if the
-// session has lost its delegation. New names are always accepted, since they replace nothing.
+// session has lost its delegation. New files are always accepted, since they replace nothing.
 func (c *applier) checkOp() syscall.Errno {
 	// With an inode number outside its reserved ranges, a create could collide with another file's chunks.
 	if !c.op.MayBeQueued() || c.op.Creates() && !c.isReserved(c.op.Ino) {

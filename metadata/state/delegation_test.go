@@ -138,7 +138,7 @@ func TestBatchCreates(t *testing.T) {
 	}
 }
 
-// A delegation covers the files whose only link is in the directory, even when they are named by number.
+// A delegation covers the files whose links are all in the directory, even when they are named by number.
 func TestDelegationCoversFiles(t *testing.T) {
 	m := newMachine()
 	holder, other := newClient(t, m), newClient(t, m)

@@ -76,7 +76,8 @@ func (c *applier) advanceGeneration(n *inode) {
 	c.bumpVersion(n)
 }
 
-// truncate shrinks or extends a file that has no write delegation and no pending fence.
+// truncate shrinks or extends a file that has no pending fence. Only a queued extension finds a write delegation, which
+// is its sender's.
 func (c *applier) truncate(n *inode, size int64) {
 	event := snapmeta.AttrChanged
 	discarded := max(n.Size-size, 0)

@@ -27,7 +27,8 @@ func NewPartial() *Partial {
 	return &Partial{State{hidden: t}}
 }
 
-// Reset empties p.
+// Reset empties p. It clears only the tables that a queued operation can change, since it runs for each system call.
+// A handler that begins to write another table must add that here.
 //
 //go:noinline
 func (p *Partial) Reset() {

@@ -79,8 +79,12 @@ type applier struct {
 	*tables
 	*command.Header
 	now  posix.Time
-	sess session     // working copy of the command's session
-	op   *command.Op // the operation of a batch that is being applied, or nil
+	sess session // working copy of the command's session
+
+	// op is the queued operation that is being applied, or nil. Quotas and other limits do not refuse such an
+	// operation, since the program has been told that it succeeded. A [Partial] skips them too, so the mount must not
+	// queue an operation to which one may apply.
+	op *command.Op
 }
 
 // Apply executes a command and returns its result. index is the index of its log entry, which

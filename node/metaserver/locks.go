@@ -29,7 +29,8 @@ const (
 	recallPoll = 50 * time.Millisecond
 
 	// lockPollInterval is how often the queue looks for locks that have ended with their session, which wakes no
-	// waiter. The value is small against the session timeout.
+	// waiter. Nor does a queued unlock, which has waiters only after its directory was taken by force. The value is
+	// small against the session timeout.
 	lockPollInterval = time.Second
 )
 

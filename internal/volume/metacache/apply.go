@@ -333,6 +333,8 @@ func (t *transaction) listHeldAncestors(dir posix.Ino) (path []*node) {
 // state.
 func (t *transaction) mayAcknowledge(changes []state.Modification) bool {
 	for _, ino := range listChanged(changes) {
+		// What counts is who covered the inode before the operation, since only others who knew it then could notice.
+		// So a link or a move may leave a file that no delegation covers.
 		if ino != t.op.Ino && !t.covers(t.nodes[ino]) {
 			return false
 		}

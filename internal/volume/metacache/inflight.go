@@ -66,7 +66,7 @@ func (c *Cache) isInodeChanging(n *node) bool {
 			return e.ino == n.Attr.Ino
 		}
 
-		// The name may lead to any file of that directory, and to any that has had hard links.
+		// The name may lead to any file of that directory, and to any that has had links in several directories.
 		if n.dir == nil {
 			return n.scope == f.at.Dir || n.scope == 0
 		}

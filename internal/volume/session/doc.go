@@ -24,7 +24,7 @@
 // # Outline
 //
 // [Session.MutateWithin] sends a synchronous command. [Delegations.Predict] instead applies one to the cache and adds
-// it to the [Queue], whose goroutine commits batches of operations, each followed by write reports. The [Stream] keeps
+// it to the [Queue], whose goroutine commits batches of operations, together with write reports. The [Stream] keeps
 // a call waiting at the leader for revocations. It applies each to the cache at once, and does the part that can block
 // in the background. keepAliveLoop renews the leases and reports [ReadOpens] and usage. A session that has ended is
 // never revived: its owner opens a new one, with an empty cache.

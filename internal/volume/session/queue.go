@@ -521,6 +521,9 @@ func (q *Queue) sendOps(b *batch, reports []command.WriteReport) (reportedAt uin
 			}
 			var res command.Result
 			res, err = q.commit(cmd)
+
+			// The result of a batch has a version only if its reports were applied, which needs all its operations to
+			// succeed.
 			reportedAt = res.Version
 			n = res.Applied
 		}
