@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/launch"
+	"github.com/benchfs/benchfs/internal/job/launch/spawn"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
 
@@ -36,10 +37,10 @@ func (h *hostFlags) add(cmd *cobra.Command) {
 func (h *hostFlags) isRemote() bool { return h.given("hosts") }
 
 // findAllocation returns the nodes of --hosts, or that many local nodes, or the scheduler's.
-func (h *hostFlags) findAllocation(localNodes int) (a launch.Allocation, err error) {
+func (h *hostFlags) findAllocation(localNodes int) (a spawn.Allocation, err error) {
 	switch {
 	case h.isRemote():
-		hosts, err := launch.ParseHosts(h.hosts)
+		hosts, err := spawn.ParseHosts(h.hosts)
 		if err != nil {
 			return a, app.Usagef("--hosts: %w", err)
 		}
@@ -51,11 +52,11 @@ func (h *hostFlags) findAllocation(localNodes int) (a launch.Allocation, err err
 		if err != nil {
 			return a, app.Usagef("--ssh: %w", err)
 		}
-		a = launch.SSH(hosts, ssh)
+		a = spawn.SSH(hosts, ssh)
 	case localNodes > 0:
-		a = launch.Local(localNodes)
+		a = spawn.Local(localNodes)
 	default:
-		a, err = launch.Detect()
+		a, err = spawn.Detect()
 	}
 	a.Interface = h.device
 	return a, err

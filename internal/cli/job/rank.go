@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/benchfs/benchfs/internal/cli/app"
-	"github.com/benchfs/benchfs/internal/job/launch"
+	"github.com/benchfs/benchfs/internal/job/launch/rendezvous"
 )
 
 // joinTimeout is the default of torchrun, and allows for one node that has to pull a large image.
@@ -39,7 +39,7 @@ func listSharedFlags(cmd *cobra.Command) map[string]string {
 // findNodes sets the job's rank and allocation.
 func (v *runCmd) findNodes() (err error) {
 	j := &v.job
-	flags := launch.RankFlags{Nodes: v.nodes, Rendezvous: v.rendezvous}
+	flags := rendezvous.RankFlags{Nodes: v.nodes, Rendezvous: v.rendezvous}
 	if v.given("node-rank") {
 		flags.Rank = &v.nodeRank
 	}
@@ -59,7 +59,7 @@ func (v *runCmd) findNodes() (err error) {
 
 	// With --hosts, any rank in the environment is merely inherited.
 	if !v.isRemote() {
-		j.Rank, err = launch.FindRank(flags)
+		j.Rank, err = rendezvous.FindRank(flags)
 		if err != nil {
 			return app.AsUsage(err)
 		}

@@ -23,6 +23,7 @@ import (
 	admincli "github.com/benchfs/benchfs/internal/cli/admin"
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/job/launch"
+	"github.com/benchfs/benchfs/internal/job/launch/process"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
 
@@ -381,7 +382,7 @@ func (v *upCmd) printSummary(c *localcluster.Cluster, started int) {
 	try := []string{
 		"benchfs put -r DIRECTORY /", "benchfs ls -l /", "benchfs mount MOUNTPOINT", "benchfs cluster status",
 		"benchfs query 'sum by (method) (benchfs_rpc_requests_total)'",
-		launch.QuoteWords("benchfs", "down", "--dir", c.Dir),
+		process.QuoteWords("benchfs", "down", "--dir", c.Dir),
 	}
 
 	// Commands find the default port by themselves. On any other, the suggestions work only after this line.

@@ -3,20 +3,11 @@ package launch
 import (
 	"cmp"
 	"context"
-	"slices"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/attach/pace"
-	"github.com/benchfs/benchfs/internal/job/stage"
 )
-
-// fetchRequest makes an agent a fetcher of an attached source.
-type fetchRequest struct {
-	*attach.Attachment
-	Requests int // its initial share of the cluster's limit
-}
 
 // attachSource makes a source appear. userLimit is that of [pace.NewController].
 func (g *group) attachSource(ctx context.Context, a *attach.Attachment, userLimit int) error {
@@ -59,41 +50,4 @@ func (g *group) startFetchers(ctx context.Context, fsys *client.FS, a *attach.At
 	}
 	g.watchers.Go(func() { pace.Run(g.ctx, controller, g.findLocation(a).CountErrors(exchange)) })
 	return nil
-}
-
-func probeSource(ctx context.Context, p stage.SourcePlan) (none, error) {
-	source, err := p.Open()
-	if err != nil {
-		return none{}, err
-	}
-	return none{}, source.Probe(ctx)
-}
-
-func (a *agent) addFetcher(_ context.Context, r fetchRequest) (none, error) {
-	a.updateState(func(s *nodeState) {
-		// A retried request must not start a second fetcher, which would double this node's share of the limit.
-		if !slices.ContainsFunc(s.Fetches, func(old fetchRequest) bool { return old.Secret == r.Secret }) {
-			s.Fetches = append(s.Fetches, r)
-			a.fetchers.Go(func() { a.fetch(r) })
-		}
-	})
-	return none{}, nil
-}
-
-// fetch runs until the agent's client is released.
-func (a *agent) fetch(r fetchRequest) {
-	gate := pace.NewGate(r.Requests)
-	a.gates.Store(r.Secret, gate)
-	for ctx := a.fetchers.Ctx; ctx.Err() == nil; backoff.Sleep(ctx, pingInterval) {
-		c, _, err := a.connect(ctx)
-		if err != nil {
-			continue // the daemons are restarting
-		}
-		f, err := r.NewFetcher(c, gate, a.events.add)
-		if err != nil {
-			a.events.add("cannot fetch from an attached source: " + err.Error())
-			return
-		}
-		f.Run(ctx)
-	}
 }

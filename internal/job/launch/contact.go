@@ -5,10 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"os"
 	"slices"
 	"strings"
-	"sync"
 	"syscall"
 	"time"
 
@@ -16,28 +14,16 @@ import (
 	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/timing"
+	"github.com/benchfs/benchfs/internal/job/launch/control"
 )
 
 const (
-	// pingInterval bounds the age of a node's events and of its list of uncommitted files. pingTimeout allows for a
-	// lost packet or a busy host.
-	pingInterval = time.Second
-	pingTimeout  = timing.PeerSilence
-
-	// lostAfter is how long an agent may be silent before nothing waits for it any more. It can still return. It
-	// takes two pings that time out, and leaves most of Slurm's usual 30 s between SIGTERM and SIGKILL for
-	// stage-out.
-	lostAfter = 2*pingTimeout + pingInterval
-
 	// relaunchEvery is the number of refused pings from one attempt to replace an agent to the next.
 	relaunchEvery = 3
 
 	// maxRelaunches is arbitrary. It keeps a broken node from loading Slurm or sshd for the rest of the job.
 	maxRelaunches = 10
 )
-
-// pollInterval is the time between checks of a condition that nothing signals, and between attempts of a request.
-const pollInterval = timing.PollInterval
 
 // attach makes this process the coordinator of n's agent. ctx bounds only the wait for the first response. The
 // pings continue until the group is closed, even after an error.
@@ -47,8 +33,8 @@ func (g *group) attach(ctx context.Context, n *node) error {
 
 	// A failed first ping is not final. The agent may have yet to notice the loss of its last coordinator, or have
 	// died, in which case watch launches another. Only waiting for an unknown name is futile.
-	for end := time.Now().Add(lostAfter); n.isLost(); {
-		if errors.As(err, new(*net.DNSError)) || time.Now().After(end) || !backoff.Sleep(ctx, pollInterval) {
+	for end := time.Now().Add(control.LostAfter); n.isLost(); {
+		if errors.As(err, new(*net.DNSError)) || time.Now().After(end) || !backoff.Sleep(ctx, timing.PollInterval) {
 			return err
 		}
 	}
@@ -60,7 +46,7 @@ func (g *group) ping(ctx context.Context, n *node) error {
 	// Two pings with the same cursor would both print its events.
 	n.pinging.Lock()
 	defer n.pinging.Unlock()
-	r, err := methodPing.post(ctx, n, pingRequest{LivenessPort: g.livenessPort, Seen: n.seen})
+	r, err := control.MethodPing.Post(ctx, n.peer(), control.PingRequest{LivenessPort: g.livenessPort, Seen: n.seen})
 	defer g.recordMountEnd(n, r.MountEnd, err) // after the events, which give the cause
 	if err != nil {
 		return err
@@ -86,8 +72,8 @@ func (g *group) watch(n *node) {
 	var silence time.Duration
 	refusals := 0
 	relaunches := 0
-	for start := time.Now(); backoff.Sleep(g.ctx, pingInterval); start = time.Now() {
-		ctx, cancel := context.WithTimeout(g.ctx, pingTimeout)
+	for start := time.Now(); backoff.Sleep(g.ctx, control.PingInterval); start = time.Now() {
+		ctx, cancel := context.WithTimeout(g.ctx, control.PingTimeout)
 		wasLost := n.isLost()
 		err := g.ping(ctx, n)
 		cancel()
@@ -106,8 +92,8 @@ func (g *group) watch(n *node) {
 
 		// Marking the node as lost ends the requests that wait for it. The pings continue, because it may return
 		// with its data. Silence is added up per attempt, so that a suspension of this process does not count.
-		silence += measureWait(start)
-		if silence >= lostAfter && !wasLost {
+		silence += control.MeasureWait(start)
+		if silence >= control.LostAfter && !wasLost {
 			n.markLost()
 			g.report(n, "node lost; calls that need it wait for its return")
 			g.reportLostQuorum(n)
@@ -191,7 +177,7 @@ func (g *group) retryAfterFaults(ctx context.Context, what string, patience time
 		// reported an event since it began, and all are back. Anything else, such as an unreadable source, would
 		// fail again.
 		for end := time.Now().Add(patience); !g.isWhole() && time.Now().Before(end) && ctx.Err() == nil; {
-			backoff.Sleep(ctx, pingInterval)
+			backoff.Sleep(ctx, control.PingInterval)
 		}
 		if ctx.Err() != nil || !g.isWhole() || g.events.Load() == events {
 			return err
@@ -205,7 +191,7 @@ func (g *group) retryAfterFaults(ctx context.Context, what string, patience time
 func (g *group) retryWhileUnavailable(ctx context.Context, patience time.Duration, step func() error) error {
 	err := step()
 	for end := time.Now().Add(patience); errors.Is(err, client.ErrUnavailable) && g.isWhole(); err = step() {
-		if time.Now().After(end) || !backoff.Sleep(ctx, pingInterval) {
+		if time.Now().After(end) || !backoff.Sleep(ctx, control.PingInterval) {
 			break
 		}
 		g.log.Print("the cluster was unavailable; trying again")
@@ -217,32 +203,4 @@ func (g *group) retryWhileUnavailable(ctx context.Context, patience time.Duratio
 // only clients see, such as a partition between the daemons.
 func (g *group) retryStep(ctx context.Context, what string, patience time.Duration, step func() error) error {
 	return g.retryAfterFaults(ctx, what, patience, func() error { return g.retryWhileUnavailable(ctx, patience, step) })
-}
-
-// eventLog holds an agent's messages for the job's output. It is never trimmed, because all sources of messages,
-// such as restarts and failed fetches, have limits of their own.
-type eventLog struct {
-	mu     sync.Mutex
-	events []string
-}
-
-// eventCursor is a position in the events of one agent process.
-type eventCursor struct{ PID, Count int }
-
-func (l *eventLog) add(event string) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.events = append(l.events, event)
-}
-
-func (l *eventLog) listAfter(seen eventCursor) ([]string, eventCursor) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-
-	// The coordinator keeps the cursor, so a lost reply loses no event. A cursor from a predecessor counts that
-	// agent's events, and would skip the first ones of this.
-	if seen.PID != os.Getpid() || seen.Count > len(l.events) {
-		seen.Count = 0
-	}
-	return l.events[seen.Count:], eventCursor{os.Getpid(), len(l.events)}
 }

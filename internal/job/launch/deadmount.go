@@ -5,124 +5,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
-	"strings"
 	"syscall"
-	"time"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
-	"github.com/benchfs/benchfs/internal/base/mounttable"
+	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/job/drain/round"
-	"github.com/benchfs/benchfs/internal/job/localcluster"
-	"github.com/benchfs/benchfs/internal/mount/fusefs"
-	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/job/launch/control"
 )
-
-// A mount that ends before its final commit fails the job; see docs/decisions/0063-dead-mounts.md. This file has the
-// agent's part first, and then the coordinator's.
-
-const (
-	mountDied = "its mount has died"
-	agentDied = mountDied + " with its agent"
-)
-
-// watch queries the mount until it has ended or ctx does, and then closes conn. The queries serve to know the job's
-// processes even when the mount can no longer name them.
-func (m *mount) watch(ctx context.Context, c *localcluster.Child, conn *fusefs.Connection) {
-	defer conn.Close()
-	for ctx.Err() == nil && !isDying(c) {
-		if s, _ := m.query(ctx, false); s.Disconnected {
-			return // the process can still commit what it has
-		}
-		select {
-		case <-c.Exited():
-		case <-ctx.Done():
-		case <-time.After(pingInterval):
-		}
-	}
-
-	// If ctx has ended, remove is waiting for this kill. A process that hangs for another reason than its own requests,
-	// such as the disk of its log, is given up when Stop returns.
-	state, _, stopped := m.get()
-	c.Signal(syscall.SIGKILL)
-	exiting, cancel := context.WithCancelCause(context.Background())
-	go func() {
-		err := c.Stop(0)
-		if err == nil {
-			err = errors.New("exit status 0")
-		}
-		cancel(err)
-	}()
-	conn.FailRequests(exiting, state.Point)
-	if !stopped {
-		err := fmt.Errorf("mount ended unexpectedly (%w); calls on %s now fail", context.Cause(exiting), state.Point)
-		m.events.add(localcluster.WithLog(err, m.logFile()).Error())
-	}
-}
-
-// explainEnd returns why the mount has stopped serving the job before its final commit, or "". It does not wait for
-// the mount's process.
-func (m *mount) explainEnd() string {
-	state, child, stopped := m.get()
-	var found string
-	switch {
-	case state.Point == "" || stopped:
-	case child == nil:
-		found = agentDied
-	case isDying(child):
-		found = mountDied
-	case !state.isMounted():
-		found = state.Point + " was unmounted during the job"
-	}
-
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if found == "" && m.status.Disconnected {
-		found = "the FUSE connection of its mount was aborted"
-	}
-	if m.finalized == nil {
-		m.ended = cmp.Or(m.ended, found)
-	}
-	return m.ended
-}
-
-// checkReply is what a drain must know about a mount before it trusts a snapshot.
-type checkReply struct {
-	End         string // see mount.explainEnd
-	PageReports volume.PageReports
-}
-
-// check responds within the coordinator's timeout even if the mount hangs, and then uses its last status.
-func (m *mount) check(ctx context.Context) (r checkReply) {
-	if m.explainEnd() == "" {
-		ctx, cancel := context.WithTimeout(ctx, pingTimeout/2)
-		defer cancel()
-		_, _ = m.query(ctx, false)
-	}
-
-	r.End = m.explainEnd()
-	m.update(func() { r.PageReports = m.status.PageReports })
-	return r
-}
-
-// isMounted makes no request to the file system.
-func (s mountState) isMounted() bool {
-	// The table comes first, because a lookup of the path would hang with the file system of a parent directory.
-	table, _ := mounttable.Read()
-	isOurs := func(e mounttable.Entry) bool { return e.Dir == s.Point && strings.HasPrefix(e.Type, "fuse") }
-	if slices.ContainsFunc(table, isOurs) {
-		return true
-	}
-
-	// Before Linux 5.8, a reader of the table can miss an entry while another is being removed.
-	return s.hasSameDevice()
-}
-
-// hasSameDevice reports whether the mount point still leads to the file system that was mounted there.
-func (s mountState) hasSameDevice() bool {
-	device, err := fusefs.ReadDevice(s.Point)
-	return err == nil && device == s.Device
-}
 
 // recordMountEnd takes the outcome of a request for the result of [mount.explainEnd].
 func (g *group) recordMountEnd(n *node, reason string, err error) {
@@ -133,7 +22,7 @@ func (g *group) recordMountEnd(n *node, reason string, err error) {
 	// not apply after a takeover, when n.state is empty: the previous coordinator may have finalized and stopped the
 	// node.
 	if errors.Is(err, syscall.ECONNREFUSED) && n.state.Mount.Point != "" {
-		reason = agentDied
+		reason = control.AgentDied
 	}
 	if reason == "" || n.mountEnd != "" {
 		return
@@ -145,15 +34,15 @@ func (g *group) recordMountEnd(n *node, reason string, err error) {
 // checkMounts returns an error if a mount has ended before this call, as far as the reachable agents know.
 func (g *group) checkMounts() error {
 	// Calls on a silent node wait instead of failing, so its programs cannot have skipped any output.
-	_ = visitAll(g.nodes, pingTimeout, func(ctx context.Context, n *node) error {
+	_ = visitAll(g.nodes, control.PingTimeout, func(ctx context.Context, n *node) error {
 		// The first attempt may find a connection of a dead agent, and only the next one is refused.
 		for n.HasMount && g.mounts.Err() == nil {
-			reply, err := methodCheck.call(ctx, n, none{})
+			reply, err := call(ctx, n, control.MethodCheck, control.None{})
 			g.recordMountEnd(n, reply.End, err)
 			if err == nil {
 				n.update(func() { n.pageReports = reply.PageReports })
 			}
-			if err == nil || errors.Is(err, errNodeLost) || !backoff.Sleep(ctx, pollInterval) {
+			if err == nil || errors.Is(err, errNodeLost) || !backoff.Sleep(ctx, timing.PollInterval) {
 				break
 			}
 		}

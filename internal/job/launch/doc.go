@@ -11,19 +11,28 @@
 // # The processes
 //
 //	coordinator   'benchfs run' or 'up', on the launching host (type group); runs the command
-//	  launcher    one srun for all nodes (steps.go), or one ssh for each; absent for local nodes
-//	    agent     serves the coordinator's requests (type agent)
+//	  launcher    one srun for all nodes (package spawn), or one ssh for each; absent for local nodes
+//	    agent     serves the coordinator's requests (package agent)
 //	      daemon  benchfsd; restarted if it exits
-//	      mount   never restarted; its end fails the job (deadmount.go)
+//	      mount   never restarted; its end fails the job
 //
 // The coordinator sends a plan to each agent's standard input, and reads the agent's address from its output. All else
 // goes over HTTPS, so a job needs neither of those streams once it has begun. The coordinator pings the agents. Each
 // agent watches the coordinator's liveness port, to distinguish its death from a suspension or an outage.
 //
 // A scheduler can instead start an instance of 'benchfs run' on each node ([Job.RunInstance]). Rank 0 is then the
-// coordinator. The others find it (rendezvous.go), and are admitted (participantlist.go) to its rendezvous server
-// (rendezvousserver.go). Each instance is the launcher of its own node, and runs the command there (participant.go).
-// See docs/decisions/0062-one-instance-per-node.md.
+// coordinator, and each instance is the launcher of its own node, and runs the command there.
+//
+// # The packages
+//
+// This package is the coordinator. Each of the others imports only those that follow it here:
+//
+//	rendezvous  joins the instances that a scheduler has started
+//	agent       manages one node
+//	spawn       starts agents locally, with ssh or with srun
+//	nodedir     a node's directory on the scratch drives
+//	control     the messages between all of them, and liveness
+//	process     runs the command, and ends what it has left
 //
 // # Invariants
 //
@@ -45,9 +54,9 @@
 //  1. Check the arguments (prepare.go), before anything is started.
 //  2. Launch the agents, choose a network (survey.go), and start the daemons (group.start) and the mounts.
 //  3. Lock the destinations (outputs.go), stage in, restore and attach. Then arm the agents: give them what they need
-//     to stage out alone (type takeover).
+//     to stage out alone (control.Takeover).
 //  4. Run the command, while caches are filled and drains copy results (background.go).
-//  5. Wait for the processes that it has left (tasks.go), finalize the mounts (finalize.go), and stage out, which is
+//  5. Wait for the processes that it has left, finalize the mounts (finalize.go), and stage out, which is
 //     the last round of the drains too.
 //  6. Disarm the agents, and only then have them remove the data (group.stop).
 //

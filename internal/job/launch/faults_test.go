@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"log"
-	"net"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -20,61 +19,18 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/job/launch/control"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/mount/mountproc"
 )
-
-func TestAgentTellsOutageFromEnd(t *testing.T) {
-	const timeout, never = 10 * time.Minute, time.Hour
-	refused, silent := error(syscall.ECONNREFUSED), os.ErrDeadlineExceeded
-	for name, row := range map[string]struct {
-		first, then error // of dials before and after five minutes
-		pings       bool
-		want        time.Duration
-	}{
-		"killed":                 {nil, refused, false, 5 * time.Minute},
-		"killed with the agent":  {refused, refused, false, 0},
-		"ended during an outage": {silent, refused, false, 5 * time.Minute},
-		"powered off":            {nil, silent, false, 5*time.Minute + timeout},
-		"outage":                 {silent, nil, false, never},
-		"suspended":              {nil, nil, false, never},
-		"firewall rejects":       {refused, refused, true, never},
-		"firewall drops":         {silent, silent, true, never},
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			ctx, cancel := context.WithTimeout(t.Context(), never)
-			defer cancel()
-			start, w := time.Now(), newCoordinatorWatch(livenessPort{ID: "a"})
-			w.dial = func(context.Context, livenessPort) (net.Conn, error) {
-				conn, _ := net.Pipe()
-				_ = conn.SetDeadline(time.Now().Add(time.Minute))
-				if time.Since(start) < 5*time.Minute {
-					return conn, row.first
-				}
-				return conn, row.then
-			}
-			go func() {
-				for row.pings && backoff.Sleep(ctx, pingInterval) {
-					_, _ = w.admit(livenessPort{ID: "a"})
-				}
-			}()
-			_, err := w.admit(livenessPort{ID: "b"})
-			wantError(t, err, "another coordinator")
-			w.awaitLoss(ctx, timeout)
-			if time.Since(start).Truncate(5*time.Second) != row.want {
-				t.Errorf("%s: gave up after %v, want %v", name, time.Since(start), row.want)
-			}
-		})
-	}
-}
 
 // fakeAgent answers requests in memory, or hangs while it is down.
 type fakeAgent struct {
 	down      atomic.Bool
 	exited    atomic.Bool
-	usage     usage
-	finalized finalizeResult
+	events    []string
+	usage     control.Usage
+	finalized control.FinalizeResult
 }
 
 func (a *fakeAgent) RoundTrip(r *http.Request) (*http.Response, error) {
@@ -85,16 +41,21 @@ func (a *fakeAgent) RoundTrip(r *http.Request) (*http.Response, error) {
 		<-r.Context().Done()
 		return nil, context.Cause(r.Context())
 	}
-	if r.URL.Path == string(methodFinalize) && !a.finalized.Flushed {
+	if r.URL.Path == string(control.MethodFinalize) && !a.finalized.Flushed {
 		time.Sleep(time.Second)
 	}
-	if r.URL.Path == string(methodStop) {
+	if r.URL.Path == string(control.MethodStop) {
 		a.exited.Store(true)
 	}
+	var ping control.PingRequest
+	_ = json.NewDecoder(r.Body).Decode(&ping) // other requests leave it empty
 	w := httptest.NewRecorder()
 	err := json.NewEncoder(w).Encode(map[string]any{
-		string(methodInspect): a.usage, string(methodFinalize): a.finalized,
-		string(methodPing): pingReply{Uncommitted: []string{"/out/recent"}},
+		string(control.MethodInspect): a.usage, string(control.MethodFinalize): a.finalized,
+		string(control.MethodPing): control.PingReply{
+			Uncommitted: []string{"/out/recent"},
+			Events:      a.events[ping.Seen.Count:], Seen: control.EventCursor{Count: len(a.events)},
+		},
 	}[r.URL.Path])
 	return w.Result(), err
 }
@@ -103,8 +64,8 @@ func attachFakes(t *testing.T, agents ...*fakeAgent) *group {
 	g := newGroup("", nil, log.New(io.Discard, "", 0))
 	t.Cleanup(g.close)
 	for i, a := range agents {
-		h := hello{Node: fmt.Sprint("cn", i), Control: "agent", HasMount: true}
-		g.nodes = append(g.nodes, &node{hello: h, http: &http.Client{Transport: a}})
+		h := control.Hello{Node: fmt.Sprint("cn", i), Control: "agent", HasMount: true}
+		g.nodes = append(g.nodes, &node{Hello: h, http: &http.Client{Transport: a}})
 		must(t, g.attach(t.Context(), g.nodes[i]))
 	}
 	return g
@@ -118,9 +79,19 @@ func endJob(t *testing.T, g *group) *verdict {
 	return s.assess()
 }
 
+func TestPingPassesOnItsCursor(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := attachFakes(t, &fakeAgent{events: []string{"daemon ended"}})
+		must(t, g.ping(t.Context(), g.nodes[0]))
+		if got := g.events.Load(); got != 1 {
+			t.Errorf("two pings have reported %d events, want the agent's one", got)
+		}
+	})
+}
+
 func TestDeadNodeDoesNotStallTheEnd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dead, stalled := &fakeAgent{}, &fakeAgent{usage: usage{Tasks: []task{{Name: "writer"}}}}
+		dead, stalled := &fakeAgent{}, &fakeAgent{usage: control.Usage{Tasks: []control.Task{{Name: "writer"}}}}
 		g, start := attachFakes(t, dead, stalled), time.Now()
 		dead.down.Store(true)
 		v := endJob(t, g)
@@ -133,7 +104,7 @@ func TestDeadNodeDoesNotStallTheEnd(t *testing.T) {
 func TestSilentNodeKeepsItsWriters(t *testing.T) {
 	for _, inspectedOnce := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {
-			a := &fakeAgent{usage: usage{Tasks: []task{{Name: "writer", Wrote: "/out/part"}}}}
+			a := &fakeAgent{usage: control.Usage{Tasks: []control.Task{{Name: "writer", Wrote: "/out/part"}}}}
 			a.finalized.Flushed = true
 			s := newFinalizer(attachFakes(t, a), []stage.Spec{{Path: "/out"}})
 			a.down.Store(!inspectedOnce)
@@ -157,7 +128,7 @@ func TestSilentNodeKeepsItsWriters(t *testing.T) {
 
 func TestRemovedMountIsALoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		removed := finalizeResult{Status: mountproc.Status{Flushed: true}, Ended: "unmounted"}
+		removed := control.FinalizeResult{Status: mountproc.Status{Flushed: true}, Ended: "unmounted"}
 		v := endJob(t, attachFakes(t, &fakeAgent{finalized: removed}))
 		if want := []string{"cn0: unmounted"}; !slices.Equal(v.losses, want) {
 			t.Errorf("losses = %q, want %q", v.losses, want)
@@ -202,7 +173,8 @@ func TestStartAwaitsLostNode(t *testing.T) {
 			n := attachFakes(t, a).nodes[0]
 			a.down.Store(true)
 			time.AfterFunc(outage, func() { a.down.Store(false) })
-			if _, err := methodStart.await(t.Context(), n, time.Minute, startRequest{}); err != want {
+			_, err := awaitCall(t.Context(), n, control.MethodStart, time.Minute, control.StartRequest{})
+			if err != want {
 				t.Errorf("outage of %v: %v, want %v", outage, err, want)
 			}
 		})
@@ -253,18 +225,18 @@ func TestStepIsRepeatedWhileUnavailable(t *testing.T) {
 func TestVerdictOnLeftovers(t *testing.T) {
 	const f = "/out/f"
 	for name, row := range map[string]struct {
-		task  task
+		task  control.Task
 		open  []string
 		fails bool
 	}{
-		"passive process":   {task{Wrote: f, Passive: true}, nil, false},
-		"between two files": {task{Wrote: f}, nil, true},
-		"in a file":         {task{}, []string{f}, true},
-		"before a rename":   {task{Wrote: "/outer"}, nil, true},
-		"not staged out":    {task{}, []string{"/outer"}, false},
+		"passive process":   {control.Task{Wrote: f, Passive: true}, nil, false},
+		"between two files": {control.Task{Wrote: f}, nil, true},
+		"in a file":         {control.Task{}, []string{f}, true},
+		"before a rename":   {control.Task{Wrote: "/outer"}, nil, true},
+		"not staged out":    {control.Task{}, []string{"/outer"}, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			a := &fakeAgent{usage: usage{Tasks: []task{row.task}}}
+			a := &fakeAgent{usage: control.Usage{Tasks: []control.Task{row.task}}}
 			a.finalized.Flushed, a.finalized.Open = true, row.open
 			v := endJob(t, attachFakes(t, a))
 			if (len(v.files) > 0) != row.fails || (v.problems != nil) != row.fails {

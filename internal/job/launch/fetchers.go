@@ -2,14 +2,13 @@ package launch
 
 import (
 	"context"
-	"errors"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/attach/pace"
-	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/internal/job/launch/control"
 )
 
 const (
@@ -22,12 +21,6 @@ const (
 	// healthy node outlast one lost DNS query, which the resolver repeats after 5 s.
 	probeTimeout = 10 * time.Second
 )
-
-// paceRequest changes a fetcher's share of the limit on requests.
-type paceRequest struct {
-	Secret   wire.AttachmentSecret
-	Requests int
-}
 
 // fetcherSet is the coordinator's view of the agents that fetch from one source. It is not safe for concurrent use.
 type fetcherSet struct {
@@ -50,16 +43,16 @@ func (s *fetcherSet) recruit(ctx context.Context, count, limit int) error {
 	// The source was checked on the launching host, but a compute node may lack that file system or a route to S3.
 	// A fetcher there would fail the reads that it is assigned. So a failed probe only excludes the node.
 	able, _ := callEach(ctx, candidates, probeTimeout, func(ctx context.Context, n *node) (*node, error) {
-		_, err := methodProbe.retry(ctx, n, s.source.Source)
+		_, err := retryCall(ctx, n, control.MethodProbe, s.source.Source)
 		return n, err
 	})
 	s.members = append(s.members, able...)
-	_, err := callEach(ctx, able, requestTimeout, func(ctx context.Context, n *node) (none, error) {
-		r := fetchRequest{s.source, s.getShare(limit, n)}
+	_, err := callEach(ctx, able, requestTimeout, func(ctx context.Context, n *node) (control.None, error) {
+		r := control.FetchRequest{Attachment: s.source, Requests: s.getShare(limit, n)}
 
 		// Recorded before it is sent, so that an agent that is relaunched at any later time fetches too.
 		n.update(func() { n.state.Fetches = append(n.state.Fetches, r) })
-		return methodFetch.retry(ctx, n, r)
+		return retryCall(ctx, n, control.MethodFetch, r)
 	})
 	return err
 }
@@ -70,7 +63,8 @@ func (s *fetcherSet) exchange(ctx context.Context, limit int) (sum pace.Sample) 
 	// A user's limit never grows, so its fetchers stay the same, as the guarantee of pace.Share requires.
 	_ = s.recruit(ctx, limit/grownFetcherRequests, limit)
 	samples, _ := callEach(ctx, s.members, pace.Interval, func(ctx context.Context, n *node) (pace.Sample, error) {
-		return methodPace.call(ctx, n, paceRequest{s.source.Secret, s.getShare(limit, n)})
+		r := control.PaceRequest{Secret: s.source.Secret, Requests: s.getShare(limit, n)}
+		return call(ctx, n, control.MethodPace, r)
 	})
 	for _, sample := range samples {
 		sum.Add(sample)
@@ -95,12 +89,4 @@ func callEach[T any](
 		return err
 	})
 	return results, err
-}
-
-func (a *agent) paceFetcher(_ context.Context, r paceRequest) (pace.Sample, error) {
-	gate, ok := a.gates.Load(r.Secret)
-	if !ok {
-		return pace.Sample{}, errors.New("the fetcher has not started")
-	}
-	return gate.(*pace.Gate).Exchange(r.Requests), nil
 }

@@ -14,6 +14,8 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/internal/job/launch/process"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/volume"
@@ -32,16 +34,16 @@ const (
 	flushTimeout = time.Minute
 
 	// degradedTimeout bounds the waits for writers and for that commit together while a node is lost, since both
-	// may depend on it. It outlasts lostAfter and the election of a leader, and leaves more than half of Slurm's
-	// usual 30 s before SIGKILL for saving what survives.
+	// may depend on it. It outlasts control.LostAfter and the election of a leader, and leaves more than half of
+	// Slurm's usual 30 s before SIGKILL for saving what survives.
 	degradedTimeout = 12 * time.Second
 )
 
 // ending is what a coordinator learns about a node at the end of the command.
 type ending struct {
-	usage     usage // the result of the last successful inspection before the finalization
-	silent    bool  // the last inspection has failed
-	finalized finalizeResult
+	usage     control.Usage // the result of the last successful inspection before the finalization
+	silent    bool          // the last inspection has failed
+	finalized control.FinalizeResult
 	err       error // why the mount has not confirmed its final commit
 }
 
@@ -51,7 +53,7 @@ type finalizer struct {
 	specs   []stage.Spec // of stage-out
 	endings map[*node]*ending
 	start   time.Time
-	command processGroup
+	command process.Group
 }
 
 func newFinalizer(g *group, specs []stage.Spec) *finalizer {
@@ -75,7 +77,7 @@ func (s *finalizer) awaitWriters(ctx context.Context, timeout time.Duration) {
 
 	// Most jobs leave nothing or are done in a moment, so the polls start fast and slow down.
 	var waited time.Duration
-	for announced := false; ; time.Sleep(min(exitPollInterval+waited, maxInspectInterval)) {
+	for announced := false; ; time.Sleep(min(process.ExitPollInterval+waited, maxInspectInterval)) {
 		// The time is taken first, so that the inspection on which we give up has begun after minWriterWait.
 		waited = time.Since(s.start)
 
@@ -84,7 +86,7 @@ func (s *finalizer) awaitWriters(ctx context.Context, timeout time.Duration) {
 		_ = visitAll(s.g.nodes, requestTimeout, s.inspect) // finalize reports a lost node
 
 		// The command's process group is on this host, which may have no agent to report it.
-		s.command.refresh()
+		s.command.Refresh()
 		busy := s.listBusy()
 		if len(busy) == 0 {
 			return
@@ -107,7 +109,7 @@ func (s *finalizer) awaitWriters(ctx context.Context, timeout time.Duration) {
 
 // inspect updates what is known of a node's tasks and open files.
 func (s *finalizer) inspect(ctx context.Context, n *node) error {
-	u, err := methodInspect.retry(ctx, n, none{})
+	u, err := retryCall(ctx, n, control.MethodInspect, control.None{})
 
 	// A failure does not show that the node's writers have finished, so those that are known stay.
 	e := s.endings[n]
@@ -135,7 +137,7 @@ func (s *finalizer) listBusy() (busy []string) {
 
 	// The agents usually find the members of the command's process group too, which must not be listed twice.
 	if len(busy) == 0 {
-		return s.command.describe()
+		return s.command.Describe()
 	}
 	return busy
 }
@@ -173,7 +175,7 @@ func (s *finalizer) finalize(abort context.Context) {
 				e.finalized.Ended = n.getMountEnd()
 				break
 			}
-			if e.finalized.Ended == agentDied && len(e.finalized.Uncommitted) == 0 {
+			if e.finalized.Ended == control.AgentDied && len(e.finalized.Uncommitted) == 0 {
 				e.finalized.Uncommitted = n.getLastPing().Uncommitted
 			}
 			expired := time.Since(start) > flushTimeout || s.isOutOfTime() || abort.Err() != nil
@@ -186,15 +188,15 @@ func (s *finalizer) finalize(abort context.Context) {
 	})
 }
 
-func (s *finalizer) finalizeNode(ctx context.Context, n *node) (finalizeResult, error) {
+func (s *finalizer) finalizeNode(ctx context.Context, n *node) (control.FinalizeResult, error) {
 	// A node that was silent during the wait may be back, with writers that were never seen. The finalization would
 	// make them fail and exit, and the job would succeed with their output cut short. So they are listed first.
 	if s.endings[n].silent {
 		if err := s.inspect(ctx, n); err != nil {
-			return finalizeResult{}, err
+			return control.FinalizeResult{}, err
 		}
 	}
-	return methodFinalize.retry(ctx, n, none{})
+	return retryCall(ctx, n, control.MethodFinalize, control.None{})
 }
 
 // updateLostPaths gives the files that have lost changes their current paths. A mount does not see the renames of other
@@ -211,7 +213,7 @@ func (s *finalizer) updateLostPaths(ctx context.Context) {
 	}
 
 	// Stage-out is waiting, and matters more than the names.
-	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
+	ctx, cancel := context.WithTimeout(ctx, control.PingTimeout)
 	defer cancel()
 	volume.Unwrap(s.g.client).UpdateLostPaths(ctx, lost)
 }
@@ -244,7 +246,7 @@ func (s *finalizer) assess() *verdict {
 	}
 
 	// As in listBusy, the command's process group is named only if no agent has reported leftover processes.
-	if left := s.command.describe(); left != nil && v.warnings == nil {
+	if left := s.command.Describe(); left != nil && v.warnings == nil {
 		v.warnings = append(v.warnings, "no longer waiting for "+abbreviate(left))
 	}
 	return v
@@ -259,7 +261,7 @@ func (s *finalizer) assessCommit(v *verdict, node string, e *ending) {
 		loss := node + ": " + e.finalized.Ended
 		v.losses = append(v.losses, loss)
 		effect := "so the last output of that node may be lost"
-		if e.finalized.Ended == agentDied {
+		if e.finalized.Ended == control.AgentDied {
 			effect += ", and perhaps not all of its names can be known"
 		}
 		const remedy = "Run the job again; a drain continues from its last complete snapshot"

@@ -18,10 +18,12 @@ import (
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/base/version"
-	"github.com/benchfs/benchfs/internal/base/wait"
+	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/internal/job/launch/process"
+	"github.com/benchfs/benchfs/internal/job/launch/spawn"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
-	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // requestTimeout bounds a request to an agent that responds to pings. It is a last resort, and exceeds flushTimeout
@@ -40,7 +42,7 @@ type group struct {
 
 	ctx          context.Context // of the liveness port, the pings and Slurm's steps; canceled by close
 	cancel       context.CancelFunc
-	livenessPort livenessPort // zero for a service
+	livenessPort control.LivenessPort // zero for a service
 	watchers     sync.WaitGroup
 	events       atomic.Int64 // number of faults and recoveries so far
 	stopping     atomic.Bool  // agents are expected to exit
@@ -62,33 +64,33 @@ func newGroup(secretFile string, credentials *auth.Credentials, log *log.Logger)
 	return g
 }
 
-func (g *group) add(h hello) {
-	dialer := &net.Dialer{Timeout: reachTimeout, KeepAliveConfig: keepAlive}
+func (g *group) add(h control.Hello) {
+	dialer := &net.Dialer{Timeout: control.ReachTimeout, KeepAliveConfig: control.KeepAlive}
 	transport := &http.Transport{TLSClientConfig: g.credentials.TLSConfig(), DialContext: dialer.DialContext}
 
 	// Staging sends many requests at a time. With the default of 2, most would need a new TLS handshake.
 	transport.MaxIdleConnsPerHost = 64
-	g.nodes = append(g.nodes, &node{hello: h, http: &http.Client{Transport: transport}})
+	g.nodes = append(g.nodes, &node{Hello: h, http: &http.Client{Transport: transport}})
 }
 
 // launchNode starts n's agent and attaches to it.
 func (g *group) launchNode(
-	ctx context.Context, n *node, a Allocation, program string, p plan, timeout time.Duration,
+	ctx context.Context, n *node, a spawn.Allocation, program string, p control.Plan, timeout time.Duration,
 ) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("no response within %v", timeout))
 	defer cancel()
 	p.Version = version.String()
 	p.Node = n.Node
-	p.Loopback = a.isLocal()
+	p.Loopback = a.IsLocal()
 	p.Interface = a.Interface
 
 	h, err := n.launch(ctx, a, program, p)
 
 	// A dropped ssh connection or a killed agent may not happen again, so these get one more attempt.
 	// Any other exit is a diagnosis, such as a missing program, and would only be repeated.
-	if errors.As(err, new(interruptedError)) {
+	if errors.As(err, new(spawn.InterruptedError)) {
 		// The first agent may have started after all. It holds the directory's lock until it sees its input end.
-		backoff.Sleep(ctx, quitTimeout)
+		backoff.Sleep(ctx, spawn.QuitTimeout)
 		h, err = n.launch(ctx, a, program, p)
 	}
 	if err != nil {
@@ -97,9 +99,9 @@ func (g *group) launchNode(
 
 	// relaunch is set before attach starts the pings that use it. A service needs none: its agents hold nothing
 	// that would be lost, and the user can run the command again.
-	n.hello = h
+	n.Hello = h
 	n.state.Hello = h
-	if p.Mode != modeService {
+	if p.Mode != control.ModeService {
 		n.relaunch = func(ctx context.Context) error {
 			ctx, cancel := context.WithTimeout(ctx, timeout)
 			defer cancel()
@@ -117,7 +119,7 @@ func (g *group) launchNode(
 	// This is the first use of the address that the agent has chosen, so a failure probably means a wrong network.
 	if err := g.attach(ctx, n); err != nil {
 		n.abandoned = true
-		return fmt.Errorf("connect to the agent: %w; %s", err, addressRemedy)
+		return fmt.Errorf("connect to the agent: %w; %s", err, control.AddressRemedy)
 	}
 	return nil
 }
@@ -127,28 +129,33 @@ func (g *group) launchNode(
 const filesPerNode = 6
 
 // start starts an agent and a daemon on each node of a, and waits until the cluster is ready.
-func (g *group) start(ctx context.Context, a Allocation, program string, p plan, timeout time.Duration) error {
+func (g *group) start(
+	ctx context.Context, a spawn.Allocation, program string, p control.Plan, timeout time.Duration,
+) error {
 	// The need depends on the kernel and on what the job does, so an estimate must not refuse it.
-	if err := checkOpenFileLimit(filesPerNode * len(a.Nodes)); err != nil {
+	if err := process.CheckOpenFileLimit(filesPerNode * len(a.Nodes)); err != nil {
 		g.log.Printf("warning: %v", err)
 	}
 
-	if a.slurm {
-		a.steps = newStepLauncher(g, a.Nodes, program, timeout)
-	}
+	a.Prepare(program, timeout, spawn.Owner{
+		Ctx: g.ctx, Go: g.watchers.Go, Log: g.log, IsStopping: g.stopping.Load,
+		IsLost: func(i int) bool { return g.nodes[i].isLost() },
+	})
 
 	// A daemon is configured with its peers' addresses, which their agents choose. So all agents must have responded
 	// before the first daemon starts.
 	for _, name := range a.Nodes {
-		g.add(hello{Node: name})
+		g.add(control.Hello{Node: name})
 	}
-	launch := func(ctx context.Context, n *node, p plan) error { return g.launchNode(ctx, n, a, program, p, timeout) }
+	launch := func(ctx context.Context, n *node, p control.Plan) error {
+		return g.launchNode(ctx, n, a, program, p, timeout)
+	}
 	if err := launchAgents(ctx, g.nodes, p, launch); err != nil {
 		return err
 	}
 
 	// A service stays with its hosts' names, since it saves its addresses and must survive a change of them.
-	if p.Mode != modeService {
+	if p.Mode != control.ModeService {
 		if err := g.surveyHosts(ctx, a.Interface == "", timeout); err != nil {
 			return err
 		}
@@ -161,7 +168,8 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 	watch := func(n *node) {
 		// Only the agent's own response shows that the daemon has exited. Other errors mean that the agent is
 		// unreachable, or that the start is over.
-		if _, err := methodWatch.retry(starting, n, none{}); errors.As(err, new(refusedError)) {
+		_, err := retryCall(starting, n, control.MethodWatch, control.None{})
+		if errors.As(err, new(control.RefusedError)) {
 			fail(fmt.Errorf("%s did not start: %w", n.Node, err))
 		}
 	}
@@ -174,8 +182,8 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 
 		// This is recorded first, so that an agent that is relaunched from now on starts the daemon by itself.
 		n.update(func() { n.state.Peers = g.listServers() })
-		r := startRequest{Addr: n.RPC, Peers: g.listServers(), Timeout: timeout}
-		reply, err := methodStart.await(ctx, n, timeout, r)
+		r := control.StartRequest{Addr: n.RPC, Peers: g.listServers(), Timeout: timeout}
+		reply, err := awaitCall(ctx, n, control.MethodStart, timeout, r)
 		if err != nil {
 			return err
 		}
@@ -186,13 +194,13 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 			g.wereRunning = append(g.wereRunning, reply.ID)
 			mu.Unlock()
 		}
-		if p.Mode == modeService {
+		if p.Mode == control.ModeService {
 			g.watchers.Go(func() { watch(n) })
 		}
 		return nil
 	}
 	var err error
-	for _, batch := range splitStart(g.nodes, a.isLocal()) {
+	for _, batch := range splitStart(g.nodes, a.IsLocal()) {
 		err = startAll(starting, batch, startDaemon)
 		if err != nil {
 			break
@@ -201,7 +209,7 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 	if err == nil {
 		// A new job also waits until all nodes have their share of the placement groups, or its first writes would go
 		// to those that joined first. A cluster that has data could take hours to get there.
-		err = g.awaitCluster(starting, p.Mode == modeJob, timeout)
+		err = g.awaitCluster(starting, p.Mode == control.ModeJob, timeout)
 	}
 
 	// If a daemon's exit has canceled the start, report that exit and not the cancellation.
@@ -237,7 +245,7 @@ func (g *group) awaitCluster(ctx context.Context, balanced bool, timeout time.Du
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	for err := g.connect(ctx); err != nil; err = g.connect(ctx) {
-		if !backoff.Sleep(ctx, pollInterval) {
+		if !backoff.Sleep(ctx, timing.PollInterval) {
 			return err
 		}
 	}
@@ -285,9 +293,9 @@ func visitAll(nodes []*node, timeout time.Duration, f func(context.Context, *nod
 }
 
 // broadcast sends a request to all nodes that are not lost.
-func broadcast[In, Out any](g *group, m method[In, Out], in In) error {
+func broadcast[In, Out any](g *group, m control.Method[In, Out], in In) error {
 	return visitAll(g.listReachable(), requestTimeout, func(ctx context.Context, n *node) error {
-		_, err := m.retry(ctx, n, in)
+		_, err := retryCall(ctx, n, m, in)
 		return err
 	})
 }
@@ -304,33 +312,24 @@ func (g *group) listServers() (addrs []string) {
 }
 
 func (g *group) connect(ctx context.Context) (err error) {
-	g.client, err = dialCluster(ctx, g.listServers(), g.clientAuth)
+	g.client, err = control.DialCluster(ctx, g.listServers(), g.clientAuth)
 	return err
 }
 
-// dialCluster returns a client with a umask of 0, so that staging preserves modes.
-func dialCluster(ctx context.Context, servers []string, files auth.Files) (*client.FS, error) {
-	return client.Dial(ctx, client.Config{Servers: servers, Auth: files, Umask: new(posix.Mode)})
-}
-
 // arm tells the agents that the command starts, and how to stage out without this process. t may be nil.
-func (g *group) arm(t *takeover) error {
+func (g *group) arm(t *control.Takeover) error {
 	return visitAll(g.nodes, requestTimeout, func(ctx context.Context, n *node) error {
 		n.update(func() { n.state.Takeover = t })
-		_, err := methodArm.retry(ctx, n, t)
+		_, err := retryCall(ctx, n, control.MethodArm, t)
 		return err
 	})
 }
 
 func disarm(ctx context.Context, n *node) error {
 	n.update(func() { n.state.Takeover = nil })
-	_, err := methodArm.retry(ctx, n, nil)
+	_, err := retryCall(ctx, n, control.MethodArm, nil)
 	return err
 }
-
-// releaseTimeout bounds the optional steps before a stop, which a dead node or a lost quorum would prolong. On a
-// healthy cluster they take a few round trips.
-const releaseTimeout = 2 * time.Second
 
 // stop stops all mounts and daemons, and removes the data unless keep is set. A node that it cannot reach cleans up
 // when it finds the job gone.
@@ -341,14 +340,14 @@ func (g *group) stop(keep bool) error {
 
 	// This process's own client ends its session too, concurrently so that the two timeouts do not add up.
 	released.Go(g.disconnect)
-	_ = visitAll(g.nodes, releaseTimeout, func(ctx context.Context, n *node) (err error) {
+	_ = visitAll(g.nodes, control.ReleaseTimeout, func(ctx context.Context, n *node) (err error) {
 		// With keep, the clients end their sessions while there is a quorum. A salvaged cluster would otherwise wait
 		// for them to expire.
 		//
 		// Without it, all agents are disarmed before any removes its data. If this process died between two
 		// removals, an armed agent would otherwise take over and stage out from what is left.
 		if keep {
-			_, err = methodRelease.retry(ctx, n, none{})
+			_, err = retryCall(ctx, n, control.MethodRelease, control.None{})
 		} else {
 			err = disarm(ctx, n)
 		}
@@ -359,14 +358,14 @@ func (g *group) stop(keep bool) error {
 	// In the second round agents exit, which the pings must not report as faults.
 	g.stopping.Store(true)
 	return visitAll(g.nodes, requestTimeout, func(ctx context.Context, n *node) error {
-		r := stopRequest{Keep: keep}
+		r := control.StopRequest{Keep: keep}
 
 		// If the agent is dead or dies now, watch launches another, which sees this and only cleans up.
 		n.update(func() { n.state.Stop = &r })
-		_, err := methodStop.retry(ctx, n, r)
+		_, err := retryCall(ctx, n, control.MethodStop, r)
 
 		// An agent that has responded, even with an error, has done what it can and needs no replacement.
-		if err == nil || errors.As(err, new(refusedError)) {
+		if err == nil || errors.As(err, new(control.RefusedError)) {
 			n.update(func() { n.stopped = true })
 			return err
 		}
@@ -382,16 +381,8 @@ func (g *group) stop(keep bool) error {
 }
 
 func (g *group) disconnect() {
-	closeClient(g.client)
+	control.CloseClient(g.client)
 	g.client = nil
-}
-
-// closeClient closes a client for staging, which has synced its changes. c may be nil.
-func closeClient(c *client.FS) {
-	if c == nil {
-		return
-	}
-	wait.OrAbandon(releaseTimeout, func() { _ = c.Close() })
 }
 
 // close releases the agents and waits for their launchers.
@@ -404,12 +395,12 @@ func (g *group) close() {
 	g.watchers.Wait()
 	var wg sync.WaitGroup
 	for _, n := range g.nodes {
-		timeout := launcherTimeout
+		timeout := spawn.LauncherTimeout
 		n.http.CloseIdleConnections()
 		if n.isLost() {
-			timeout = quitTimeout
+			timeout = spawn.QuitTimeout
 		}
-		wg.Go(func() { n.launcher.close(timeout) })
+		wg.Go(func() { n.launcher.Close(timeout) })
 	}
 	wg.Wait()
 }

@@ -12,6 +12,8 @@ import (
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/hint"
 	"github.com/benchfs/benchfs/internal/job/jobreport"
+	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/internal/job/launch/process"
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
 
@@ -45,7 +47,7 @@ func (j *Job) printAbsentOutputs(ctx context.Context, g *group) {
 	if len(j.Command) == 0 {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, pingTimeout) // a hint is not worth waiting for a cluster that hangs
+	ctx, cancel := context.WithTimeout(ctx, control.PingTimeout) // a hint is not worth waiting for a cluster that hangs
 	defer cancel()
 	for _, spec := range j.StageOut {
 		if spec.Drain {
@@ -70,7 +72,7 @@ func (j *Job) explainMissingCommand(err error) error {
 // listHints explains the outcome of a command that seems to have missed the mount. It follows the last round.
 func (j *Job) listHints(ctx context.Context, o *outputs, record jobreport.Job) []string {
 	// A command that was stopped may not have reached its data yet.
-	if j.Mount == "" || len(j.Command) == 0 || j.wasStopped(o) || record.ExitCode > exitSignalBase {
+	if j.Mount == "" || len(j.Command) == 0 || j.wasStopped(o) || record.ExitCode > process.ExitSignalBase {
 		return nil
 	}
 
@@ -102,14 +104,14 @@ func (j *Job) listHints(ctx context.Context, o *outputs, record jobreport.Job) [
 	if len(hints) == 0 {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, pingTimeout) // a hint is not worth waiting for a cluster that hangs
+	ctx, cancel := context.WithTimeout(ctx, control.PingTimeout) // a hint is not worth waiting for a cluster that hangs
 	defer cancel()
 	return append(hints, ended.DescribeDiscarded(o.g.client.WithContext(ctx).ReadDir)...)
 }
 
 // wasStopped reports whether the job was terminated, other than because the command of one of its instances had failed.
 func (j *Job) wasStopped(o *outputs) bool {
-	if m := j.Allocation.rendezvousServer; m != nil && errors.As(context.Cause(m.ending), new(commandError)) {
+	if m := j.instances; m != nil && m.HasFailedCommand() {
 		return false
 	}
 	return o.terminated.Load()

@@ -28,6 +28,11 @@ import (
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/jobreport"
+	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/internal/job/launch/nodedir"
+	"github.com/benchfs/benchfs/internal/job/launch/process"
+	"github.com/benchfs/benchfs/internal/job/launch/rendezvous"
+	"github.com/benchfs/benchfs/internal/job/launch/spawn"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/transfer"
@@ -36,7 +41,7 @@ import (
 
 // Job is a command with a cluster of its own. Paths are absolute, and the same on all nodes.
 type Job struct {
-	Allocation Allocation
+	Allocation spawn.Allocation
 	Program    string         // benchfs
 	Command    []string       // may be empty with Salvage
 	Scratch    []string       // where each node creates the job's directories, one per drive; not empty
@@ -61,11 +66,12 @@ type Job struct {
 	Outage  time.Duration // for a host that does not answer
 	Log     io.Writer     // progress, warnings and the report's summary
 
-	Rank        *Rank             // nil unless the job is started once per node
+	Rank        *rendezvous.Rank  // nil unless the job is started once per node
 	Flags       map[string]string // on which the instances must agree, by name
 	JoinTimeout time.Duration     // for the instances to arrive
 
-	sources []*attach.Attachment // for each element of Attach
+	sources   []*attach.Attachment // for each element of Attach
+	instances *rendezvous.Server   // set on rank 0 by RunInstance
 }
 
 // reportTimeout bounds the report's queries to the cluster. A hung node delays the cleanup by this much, and the
@@ -88,18 +94,18 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	if err != nil {
 		return 0, err
 	}
-	if m := j.Allocation.rendezvousServer; m != nil {
-		j.Allocation.Nodes, err = m.gather(ctx)
+	if m := j.instances; m != nil {
+		j.Allocation.Nodes, err = m.Gather(ctx)
 		if err != nil {
 			return 0, err
 		}
 	}
 
-	secretFile, err := saveLocalSecret(p, j.Allocation.isLocal())
+	secretFile, err := saveLocalSecret(p, j.Allocation.IsLocal())
 	if err != nil {
 		return 0, err
 	}
-	defer removeSecret(secretFile)
+	defer nodedir.RemoveSecret(secretFile)
 	credentials, err := auth.Open(auth.Files{Secret: secretFile})
 	if err != nil {
 		return 0, err
@@ -109,7 +115,7 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	// after the nodes were stopped, because agents take its end for the death of this process.
 	g := newGroup(secretFile, credentials, log.New(j.Log, "benchfs: ", 0))
 	defer g.close()
-	g.livenessPort, err = openLivenessPort(g.ctx, j.Allocation.isLocal(), j.Allocation.Interface)
+	g.livenessPort, err = control.OpenLivenessPort(g.ctx, j.Allocation.IsLocal(), j.Allocation.Interface)
 	if err != nil {
 		return 0, err
 	}
@@ -175,7 +181,9 @@ func catchSignals(ctx context.Context) (context.Context, chan os.Signal, context
 }
 
 // execute runs the command on a cluster that is ready, and finishes the job.
-func (j *Job) execute(o *outputs, b *background, signals chan os.Signal, salvage salvageAdvice) (_ int, err error) {
+func (j *Job) execute(
+	o *outputs, b *background, signals chan os.Signal, salvage control.SalvageAdvice,
+) (_ int, err error) {
 	g := o.g
 	waitCtx, endWait := context.WithCancel(context.Background()) // for background processes
 	defer endWait()
@@ -202,20 +210,20 @@ func (j *Job) execute(o *outputs, b *background, signals chan os.Signal, salvage
 	// checkpoints and logs are results too, and the nodes must be cleaned up.
 	record := jobreport.Job{Command: j.Command, Start: time.Now()}
 	var grace time.Duration
-	var command processGroup
-	switch m := j.Allocation.rendezvousServer; {
+	var command process.Group
+	switch m := j.instances; {
 	case len(j.Command) == 0:
 	case m != nil:
-		order := runOrder{Env: j.listVariables(g), Salvage: salvage.Repeat}
-		record.ExitCode, grace = m.runCommands(g, order, signals, announce)
-		command.listRemote = m.listLeftovers
+		order := rendezvous.RunOrder{Env: j.listVariables(g), Salvage: salvage.Repeat}
+		record.ExitCode, grace = m.RunCommands(g.mounts, g.isWhole, order, signals, announce)
+		command.ListRemote = m.ListLeftovers
 
 		// Another instance may yet get a termination signal.
-		unregister := context.AfterFunc(m.ending, announce)
+		unregister := context.AfterFunc(m.Ending(), announce)
 		defer unregister()
 	default:
 		cmd := j.newCommand(j.listVariables(g))
-		record.ExitCode, grace, err = runCommand(cmd, signals, j.Grace, announce)
+		record.ExitCode, grace, err = process.RunCommand(cmd, signals, j.Grace, announce)
 		command = j.findGroup(cmd)
 	}
 	record.End = time.Now()
@@ -224,7 +232,7 @@ func (j *Job) execute(o *outputs, b *background, signals chan os.Signal, salvage
 	// ended.
 	o.hurry(len(j.Command) == 0 || record.ExitCode != 0)
 
-	// runCommand no longer reads the signals. From here on only the user can abort, with a second Ctrl-C.
+	// process.RunCommand no longer reads the signals. From here on only the user can abort, with a second Ctrl-C.
 	stageCtx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	go watchSignals(stageCtx, signals, g.log, announce, cancel)
@@ -247,8 +255,8 @@ func (j *Job) execute(o *outputs, b *background, signals chan os.Signal, salvage
 }
 
 // prepare returns the agents' plan, and checks what it can before any node is started.
-func (j *Job) prepare(ctx context.Context) (p plan, err error) {
-	p.SSH = j.Allocation.ssh != nil
+func (j *Job) prepare(ctx context.Context) (p control.Plan, err error) {
+	p.SSH = j.Allocation.UsesSSH()
 	p.Drains = j.hasDrain()
 
 	// The random part separates several runs in one Slurm job, and keeps other users from creating the directory
@@ -257,14 +265,14 @@ func (j *Job) prepare(ctx context.Context) (p plan, err error) {
 	dirs := j.listDataDirs(id)
 	p.Dir = dirs[0]
 	if j.Salvage != "" {
-		p.Mode = modeSalvage
+		p.Mode = control.ModeSalvage
 	} else {
 		p.ExtraDirs = dirs[1:]
 	}
-	if err := p.setSettings(j.Settings, len(j.Allocation.Nodes)); err != nil {
+	if err := setSettings(&p, j.Settings, len(j.Allocation.Nodes)); err != nil {
 		return p, err
 	}
-	p.Secret, p.SecretFile = rand.Text()+rand.Text(), filepath.Join(p.Dir, secretPrefix+id)
+	p.Secret, p.SecretFile = rand.Text()+rand.Text(), filepath.Join(p.Dir, nodedir.SecretPrefix+id)
 	if slices.ContainsFunc(slices.Concat(j.StageIn, j.StageOut, j.Attach), stage.Spec.IsS3) {
 		p.Env = append(p.Env, "PATH="+os.Getenv("PATH")) // for a profile's credential_process, and rclone
 	}
@@ -285,7 +293,7 @@ func (j *Job) listDataDirs(id string) (dirs []string) {
 	if j.Salvage != "" {
 		dirs = []string{j.Salvage}
 		for _, node := range j.Allocation.Nodes {
-			for _, dir := range readDriveLinks(filepath.Join(j.Salvage, node)) {
+			for _, dir := range nodedir.ReadDriveLinks(filepath.Join(j.Salvage, node)) {
 				dirs = append(dirs, filepath.Dir(dir))
 			}
 		}
@@ -301,21 +309,21 @@ func (j *Job) listDataDirs(id string) (dirs []string) {
 // saveLocalSecret saves the secret on this host and returns its path. That is the same as on the
 // nodes, so that one environment suits the command and its tasks, unless this host is not a node and
 // lacks the scratch directory.
-func saveLocalSecret(p plan, isNode bool) (string, error) {
+func saveLocalSecret(p control.Plan, isNode bool) (string, error) {
 	name := p.SecretFile
-	err := makePrivateDir(p.Dir)
+	err := nodedir.MakePrivateDir(p.Dir)
 	if err != nil && !isNode {
 		name = filepath.Join(os.TempDir(), "benchfs-"+filepath.Base(name), "secret")
-		err = makePrivateDir(filepath.Dir(name))
+		err = nodedir.MakePrivateDir(filepath.Dir(name))
 	}
 	if err != nil {
 		return "", err
 	}
-	return name, saveSecret(name, p.Secret)
+	return name, nodedir.SaveSecret(name, p.Secret)
 }
 
 // setUp starts the cluster, mounts it and stages in.
-func (j *Job) setUp(ctx context.Context, o *outputs, p plan, salvage salvageAdvice) error {
+func (j *Job) setUp(ctx context.Context, o *outputs, p control.Plan, salvage control.SalvageAdvice) error {
 	g := o.g
 	start := time.Now()
 	if err := g.start(ctx, j.Allocation, j.Program, p, j.Timeout); err != nil {
@@ -327,14 +335,14 @@ func (j *Job) setUp(ctx context.Context, o *outputs, p plan, salvage salvageAdvi
 	// only the first of them mounts.
 	if j.Mount != "" && len(j.Command) > 0 {
 		nodes := g.nodes
-		if j.Allocation.isLocal() {
+		if j.Allocation.IsLocal() {
 			nodes = nodes[:1]
 		}
 		err := startAll(ctx, nodes, func(ctx context.Context, n *node) error {
 			ctx, cancel := context.WithTimeout(ctx, j.Timeout)
 			defer cancel()
-			r := mountRequest{Dir: j.Mount, Options: j.MountOptions, Profile: j.Report != ""}
-			m, err := methodMount.await(ctx, n, j.Timeout, r)
+			r := control.MountRequest{Dir: j.Mount, Options: j.MountOptions, Profile: j.Report != ""}
+			m, err := awaitCall(ctx, n, control.MethodMount, j.Timeout, r)
 
 			// A relaunched agent must know the mount in order to remove it. HasMount makes the end of the job
 			// insist on a confirmation from this node.
@@ -387,14 +395,16 @@ func (j *Job) setUp(ctx context.Context, o *outputs, p plan, salvage salvageAdvi
 	// The agents are armed last. If this process died during stage-in, they would otherwise stage out and keep a
 	// cluster in which no command has run. They must be armed before the command starts, though, or they would
 	// remove its results if this process died.
-	var t *takeover
+	var t *control.Takeover
 	if len(j.StageOut) > 0 {
-		t = &takeover{StageOut: j.StageOut, LogFile: findLogFile(), Salvage: salvage, AttachRequests: j.AttachRequests}
+		t = &control.Takeover{
+			StageOut: j.StageOut, LogFile: findLogFile(), Salvage: salvage, AttachRequests: j.AttachRequests,
+		}
 		for _, n := range g.nodes {
-			t.Agents = append(t.Agents, n.hello)
+			t.Agents = append(t.Agents, n.Hello)
 		}
 
-		look := func() error { return t.findUnseen(g, o.engine.ListStagingDirs()) }
+		look := func() error { return g.findUnseen(t, o.engine.ListStagingDirs()) }
 		if err := g.retryAfterFaults(ctx, "the start", j.Outage, look); err != nil {
 			return cmp.Or(ctx.Err(), err)
 		}
@@ -467,26 +477,29 @@ func (j *Job) provideData(ctx context.Context, o *outputs) error {
 
 // listVariables returns what the job adds to the environment of its command.
 func (j *Job) listVariables(g *group) []string {
-	env := []string{"BENCHFS_SERVER=" + strings.Join(g.listServers(), ","), secretEnv + "=" + g.clientAuth.Secret}
+	env := []string{
+		"BENCHFS_SERVER=" + strings.Join(g.listServers(), ","),
+		control.SecretEnv + "=" + g.clientAuth.Secret,
+	}
 	if j.Mount != "" {
 		env = append(env, "BENCHFS_MOUNT="+j.Mount)
 	}
 
 	// A line that is written for several nodes must also work on one.
 	if j.Rank != nil && !j.HasInstances() {
-		env = append(env, j.Rank.listVariables("127.0.0.1")...)
+		env = append(env, j.Rank.ListVariables("127.0.0.1")...)
 	}
 	return env
 }
 
 // findGroup returns the process group of a command that has ended.
-func (j *Job) findGroup(cmd *exec.Cmd) processGroup {
+func (j *Job) findGroup(cmd *exec.Cmd) process.Group {
 	// Without a mount, leftover processes have no directory underneath to write to, so their group is neither awaited
 	// nor killed.
 	if j.Mount == "" || cmd.Process == nil {
-		return processGroup{}
+		return process.Group{}
 	}
-	return processGroup{id: cmd.Process.Pid}
+	return process.Group{ID: cmd.Process.Pid}
 }
 
 func (j *Job) newCommand(variables []string) *exec.Cmd {
@@ -494,7 +507,7 @@ func (j *Job) newCommand(variables []string) *exec.Cmd {
 
 	// The user's shell may be set up for another cluster, whose certificates would conflict with this one's secret.
 	// The instances' secret often serves later jobs too, and many commands log their environment.
-	hidden := append([]string{jobSecretEnv}, clientEnv...)
+	hidden := append([]string{rendezvous.JobSecretEnv}, clientEnv...)
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool { return isIn(hidden, entry) })
 	cmd.Env = append(cmd.Env, variables...)
 
@@ -519,7 +532,7 @@ func watchSignals(ctx context.Context, signals <-chan os.Signal, log *log.Logger
 			case s == syscall.SIGINT:
 				interrupted = true
 				log.Print("finishing the job; interrupt again to abort stage-out and keep the data")
-			case isStopSignal(s):
+			case process.IsStopSignal(s):
 				announce()
 			}
 		}
@@ -528,7 +541,7 @@ func watchSignals(ctx context.Context, signals <-chan os.Signal, log *log.Logger
 
 // finish stages out, reports and stops the cluster. Stage-out precedes the report because time may be short.
 func (j *Job) finish(
-	ctx context.Context, s *finalizer, o *outputs, record jobreport.Job, salvage salvageAdvice,
+	ctx context.Context, s *finalizer, o *outputs, record jobreport.Job, salvage control.SalvageAdvice,
 ) error {
 	var err error
 	g := s.g
@@ -545,7 +558,7 @@ func (j *Job) finish(
 	}
 
 	// Leftover processes must be dead before the unmount, or they would write to the directory underneath.
-	s.command.kill()
+	s.command.Kill()
 	if len(j.StageOut) > 0 && !salvageable {
 		g.preventTakeover(ctx, j.Outage)
 	}
@@ -588,4 +601,34 @@ func (j *Job) writeReport(ctx context.Context, o *outputs, record jobreport.Job)
 		r.AddReleased(released, err)
 	}
 	return errors.Join(r.SaveHTML(j.Report), r.WriteText(j.Log))
+}
+
+// HasInstances reports whether the job was started on several nodes, and must be run with [Job.RunInstance].
+func (j *Job) HasInstances() bool { return j.Rank != nil && j.Rank.Count > 1 }
+
+// RunInstance is like [Job.Run] for one of several instances, as j.Rank says. Of j.Allocation it uses only the
+// interface. Rank 0 coordinates the job, and all run the command. It passes errors to report, and returns the exit
+// status of the whole job.
+func (j *Job) RunInstance(ctx context.Context, report func(error)) int {
+	ctx, signals, stop := catchSignals(ctx)
+	defer stop()
+
+	// Each instance checks this itself. Rank 0 could tell the others only by writing the rendezvous file.
+	if err := j.checkRendezvous(); err != nil {
+		report(err)
+		return 1
+	}
+	config := &rendezvous.Config{
+		Rank: j.Rank, Program: j.Program, Interface: j.Allocation.Interface, Salvage: j.Salvage, Flags: j.Flags,
+		HasCommand: len(j.Command) > 0, CheckCommand: j.checkCommand, NewCommand: j.newCommand, FindGroup: j.findGroup,
+		Timeout: j.Timeout, JoinTimeout: j.JoinTimeout, Grace: j.Grace, Outage: j.Outage, Log: j.Log,
+	}
+	config.Coordinate = func(ctx context.Context, m *rendezvous.Server, node string) (int, error) {
+		// Until all have arrived, the checks need only the number of nodes, and the name of this one.
+		j.instances = m
+		j.Allocation.Instances = m
+		j.Allocation.Nodes = slices.Repeat([]string{node}, j.Rank.Count)
+		return j.Run(ctx)
+	}
+	return rendezvous.Run(ctx, config, signals, report)
 }

@@ -14,6 +14,8 @@ import (
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/drain/round"
+	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/internal/job/launch/process"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/placement"
@@ -40,13 +42,13 @@ type outputs struct {
 
 // open locks and recovers the destinations of the drains. isTakeover means that another coordinator of this run has
 // had them.
-func (o *outputs) open(ctx context.Context, p plan, isTakeover bool, bytesPerSec int64) (err error) {
+func (o *outputs) open(ctx context.Context, p control.Plan, isTakeover bool, bytesPerSec int64) (err error) {
 	if len(o.specs) == 0 {
 		return nil
 	}
 
 	// The directory's name is unique to the job, and is all that a salvage run knows about it.
-	o.salvaged = p.Mode == modeSalvage
+	o.salvaged = p.Mode == control.ModeSalvage
 	o.engine, err = round.Open(ctx, o.g.client, o.specs, round.Options{
 		Job:         filepath.Base(p.Dir),
 		Description: p.Description,
@@ -80,8 +82,8 @@ func (o *outputs) close(keep bool) {
 	// If this process died after it has removed its locks, an armed agent would take their absence for the work of
 	// another job, and keep the data.
 	if !keep {
-		_ = beforeDisarm.Pass()                         // only delays
-		_ = visitAll(o.g.nodes, releaseTimeout, disarm) // preventTakeover and group.stop try again
+		_ = beforeDisarm.Pass()                                 // only delays
+		_ = visitAll(o.g.nodes, control.ReleaseTimeout, disarm) // preventTakeover and group.stop try again
 	}
 	o.disown(nil)
 	o.watcher.Wait()
@@ -207,5 +209,5 @@ func FormatUndo(destination, id string) string {
 	if err != nil {
 		program = "benchfs"
 	}
-	return QuoteWords(program, "drain", "undo", stage.Spec{External: destination, Path: "/"}.String(), id)
+	return process.QuoteWords(program, "drain", "undo", stage.Spec{External: destination, Path: "/"}.String(), id)
 }

@@ -15,6 +15,8 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/launch/nodedir"
+	"github.com/benchfs/benchfs/internal/job/launch/process"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
 )
@@ -109,14 +111,15 @@ func (j *Job) checkOverlaps(ctx context.Context) error {
 
 // checkRendezvous refuses a directory in which the rendezvous file would become part of the job's data.
 func (j *Job) checkRendezvous() error {
-	if !j.Rank.meetsInDirectory() {
+	dir := j.Rank.Directory()
+	if dir == "" {
 		return nil
 	}
 	for _, spec := range slices.Concat(j.Attach, j.StageIn, j.StageOut) {
-		if !spec.IsS3() && isInside(spec.External, j.Rank.rendezvous) {
+		if !spec.IsS3() && isInside(spec.External, dir) {
 			return fmt.Errorf("--rendezvous %s is within %s, so the file that admits instances would appear "+
 				"among its data; choose a directory outside all sources and destinations",
-				filetree.Quote(j.Rank.rendezvous), filetree.Quote(spec.External))
+				filetree.Quote(dir), filetree.Quote(spec.External))
 		}
 	}
 	return nil
@@ -189,9 +192,9 @@ func (j *Job) checkCommand() (code int, _ error) {
 	case err == nil || slices.ContainsFunc(places, mayAppear):
 		return 0, nil
 	case errors.Is(err, exec.ErrNotFound) || errors.Is(err, fs.ErrNotExist):
-		return exitNotFound, j.explainMissingCommand(err)
+		return process.ExitNotFound, j.explainMissingCommand(err)
 	default:
-		return exitNotExecutable, err
+		return process.ExitNotExecutable, err
 	}
 }
 
@@ -205,15 +208,15 @@ func (j *Job) markOwnPaths(dirs []string) {
 	for _, dir := range dirs {
 		dir = filetree.RealPath(dir)
 		data = append(data, dir)
-		others, _ := filepath.Glob(filepath.Join(filepath.Dir(dir), "benchfs-*", "*", jobMarkName))
+		others, _ := filepath.Glob(filepath.Join(filepath.Dir(dir), "benchfs-*", "*", nodedir.JobMarkName))
 		for _, mark := range others {
 			data = append(data, filepath.Dir(filepath.Dir(mark)))
 		}
 	}
 
 	// No source contains the rendezvous file, but a symlink in one may lead to it.
-	if j.HasInstances() && j.Rank.meetsInDirectory() {
-		data = append(data, filetree.RealPath(j.Rank.locateRendezvousFile()))
+	if j.HasInstances() && j.Rank.Directory() != "" {
+		data = append(data, filetree.RealPath(j.Rank.LocateFile()))
 	}
 	for _, specs := range [][]stage.Spec{j.StageOut, j.Attach} {
 		for i := range specs {

@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/launch/process"
+	"github.com/benchfs/benchfs/internal/job/launch/rendezvous"
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
 
@@ -37,7 +39,8 @@ func TestCheckCommand(t *testing.T) {
 	t.Chdir(dir)
 	must(t, os.WriteFile("text", nil, 0o644))
 	for command, want := range map[string]int{
-		"sh": 0, "fs/staged": 0, "no-such-program": exitNotFound, "./none": exitNotFound, "./text": exitNotExecutable,
+		"sh": 0, "fs/staged": 0, "no-such-program": process.ExitNotFound, "./none": process.ExitNotFound,
+		"./text": process.ExitNotExecutable,
 	} {
 		j := Job{Mount: dir + "/fs", Command: []string{command}}
 		if code, err := j.checkCommand(); code != want {
@@ -70,19 +73,26 @@ func TestRendezvousFileStaysOutOfData(t *testing.T) {
 	for _, j := range []Job{{Attach: specs}, {StageIn: specs}, {StageOut: specs}} {
 		j.Log = io.Discard
 		for _, place := range []string{"/data", "/data/new/meet", "/link/meet"} {
-			j.Rank = &Rank{Index: 1, Count: 2, rendezvous: dir + place}
+			j.Rank = findRankAt(t, dir+place)
 			if j.RunInstance(t.Context(), func(err error) { wantError(t, err, "among its data") }) != 1 {
 				t.Errorf("%s is accepted", place)
 			}
 		}
 
 		for _, place := range []string{"", "/data2"} {
-			j.Rank.rendezvous = dir + place
+			j.Rank = findRankAt(t, dir+place)
 			must(t, j.checkRendezvous())
 			j.markOwnPaths(nil)
-			if !slices.Contains(specs[0].Job.Excluded, j.Rank.locateRendezvousFile()) {
-				t.Errorf("a symlink can reach the rendezvous file in %s", j.Rank.rendezvous)
+			if !slices.Contains(specs[0].Job.Excluded, j.Rank.LocateFile()) {
+				t.Errorf("a symlink can reach the rendezvous file in %s", j.Rank.Directory())
 			}
 		}
 	}
+}
+
+// findRankAt returns the first of two instances that meet at place.
+func findRankAt(t *testing.T, place string) *rendezvous.Rank {
+	rank, err := rendezvous.FindRank(rendezvous.RankFlags{Rank: new(0), Nodes: 2, Rendezvous: place})
+	must(t, err)
+	return rank
 }

@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
+	"github.com/benchfs/benchfs/internal/job/launch/control"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
 )
@@ -31,13 +32,7 @@ func describeJob(start time.Time) string {
 		name, os.Getpid(), cmp.Or(host, "an unknown host"), start.Format(time.DateTime+" MST"))
 }
 
-// salvageAdvice has the ends of sentences that tell the user how to save the data that the nodes have kept.
-type salvageAdvice struct {
-	Repeat   string // to the job's destinations
-	Relocate string // to new directories in place of the drains' destinations, if another job has taken one
-}
-
-func (j *Job) adviseSalvage(p plan) salvageAdvice {
+func (j *Job) adviseSalvage(p control.Plan) control.SalvageAdvice {
 	name := "salvaged-" + strings.TrimPrefix(filepath.Base(p.Dir), "benchfs-")
 	relocated := slices.Clone(j.StageOut)
 	for i, spec := range relocated {
@@ -53,7 +48,7 @@ func (j *Job) adviseSalvage(p plan) salvageAdvice {
 			relocated[i].External = filepath.Clean(spec.External) + "-" + name
 		}
 	}
-	return salvageAdvice{Repeat: j.describeSalvage(p, j.StageOut), Relocate: j.describeSalvage(p, relocated)}
+	return control.SalvageAdvice{Repeat: j.describeSalvage(p, j.StageOut), Relocate: j.describeSalvage(p, relocated)}
 }
 
 // canCreateSibling is false for a mount point, whose parent may vanish with its container.
@@ -64,7 +59,7 @@ func canCreateSibling(dir string) bool {
 	return err == nil && inner.Dev == outer.Dev
 }
 
-func (j *Job) describeSalvage(p plan, specs []stage.Spec) string {
+func (j *Job) describeSalvage(p control.Plan, specs []stage.Spec) string {
 	args := []string{"--salvage", p.Dir}
 	if j.Mount != "" { // stage-out must recognize symlinks into the mount
 		args = append(args, "--mount", j.Mount)
@@ -72,7 +67,7 @@ func (j *Job) describeSalvage(p plan, specs []stage.Spec) string {
 	for _, spec := range specs {
 		args = append(args, "--"+nameOutput(spec), spec.String())
 	}
-	command := j.Allocation.formatCommand(j.Program, args)
+	command := j.Allocation.FormatCommand(j.Program, args)
 	dirs := append([]string{p.Dir}, p.ExtraDirs...)
 	if j.Salvage != "" {
 		dirs = slices.Compact(slices.Sorted(slices.Values(j.listDataDirs(""))))
@@ -86,7 +81,7 @@ func (j *Job) describeSalvage(p plan, specs []stage.Spec) string {
 
 // describeIncomplete adds the instructions for a salvage run to err. It does not wrap err: a cancellation would then be
 // reported as a mere interruption, without those instructions.
-func describeIncomplete(err error, salvage salvageAdvice) error {
+func describeIncomplete(err error, salvage control.SalvageAdvice) error {
 	if errors.Is(err, publish.ErrSuperseded) {
 		return fmt.Errorf("%v\nThis job has stopped, because it no longer holds its destination. Its last results "+
 			"can go to a new directory; %s", err, salvage.Relocate)

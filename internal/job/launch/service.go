@@ -17,12 +17,15 @@ import (
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/internal/job/launch/nodedir"
+	"github.com/benchfs/benchfs/internal/job/launch/spawn"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
 
 // Service is a cluster whose daemons run in the background until they are stopped.
 type Service struct {
-	Allocation Allocation
+	Allocation spawn.Allocation
 	Program    string         // benchfs; absolute, and the same on all nodes
 	Dir        string         // absolute; holds the secret on this host, and also the data on the nodes
 	Settings   *config.Config // as in [Job]; they apply to nodes that have no configuration yet
@@ -73,7 +76,7 @@ func (s *Service) Up(ctx context.Context) (*Running, error) {
 		// The client is closed while the daemons can still end its session. Abort spares those that were running
 		// before, so that a failed restart of one node does not take down a cluster that is in use.
 		g.disconnect()
-		return nil, errors.Join(err, broadcast(g, methodStop, stopRequest{Abort: true}))
+		return nil, errors.Join(err, broadcast(g, control.MethodStop, control.StopRequest{Abort: true}))
 	}
 
 	r := &Running{Servers: g.listServers(), Started: len(g.nodes) - len(g.wereRunning), Client: g.client}
@@ -82,11 +85,11 @@ func (s *Service) Up(ctx context.Context) (*Running, error) {
 }
 
 // prepareHosts provides the settings and the secret with which agents configure new nodes.
-func (s *Service) prepareHosts(p *plan) error {
-	if err := p.setSettings(s.Settings, len(s.Allocation.Nodes)); err != nil {
+func (s *Service) prepareHosts(p *control.Plan) error {
+	if err := setSettings(p, s.Settings, len(s.Allocation.Nodes)); err != nil {
 		return err
 	}
-	if err := makePrivateDir(s.Dir); err != nil {
+	if err := nodedir.MakePrivateDir(s.Dir); err != nil {
 		return err
 	}
 	if _, err := os.Stat(s.SecretFile()); errors.Is(err, fs.ErrNotExist) {
@@ -105,7 +108,7 @@ func (s *Service) Down(ctx context.Context) (outcomes []string, err error) {
 	}
 	defer g.close()
 	for _, name := range s.Allocation.Nodes {
-		g.add(hello{Node: name})
+		g.add(control.Hello{Node: name})
 		outcomes = append(outcomes, "failed")
 	}
 
@@ -115,25 +118,25 @@ func (s *Service) Down(ctx context.Context) (outcomes []string, err error) {
 		if err := g.launchNode(ctx, n, s.Allocation, s.Program, p, s.Timeout); err != nil {
 			return err
 		}
-		outcome, err := methodStop.call(stopCtx, n, stopRequest{})
+		outcome, err := call(stopCtx, n, control.MethodStop, control.StopRequest{})
 		outcomes[slices.Index(g.nodes, n)] = cmp.Or(outcome, "failed")
 		return err
 	})
 }
 
 // serviceOutage is how long a service's agent waits for a ping before it exits and releases its lock. It is well above
-// lostAfter. The daemon is not affected.
+// control.LostAfter. The daemon is not affected.
 const serviceOutage = time.Minute
 
-func (s *Service) newPlan() plan {
-	return plan{
-		Mode: modeService, Prepared: s.local != nil, Dir: s.Dir, Port: s.Port, SSH: s.Allocation.ssh != nil,
+func (s *Service) newPlan() control.Plan {
+	return control.Plan{
+		Mode: control.ModeService, Prepared: s.local != nil, Dir: s.Dir, Port: s.Port, SSH: s.Allocation.UsesSSH(),
 		Outage: serviceOutage,
 	}
 }
 
 // open adds the secret to p, and returns a group that has no nodes yet.
-func (s *Service) open(p *plan) (*group, error) {
+func (s *Service) open(p *control.Plan) (*group, error) {
 	if p.Prepared {
 		p.Secret = rand.Text()
 	} else {
@@ -144,7 +147,7 @@ func (s *Service) open(p *plan) (*group, error) {
 		}
 		p.Secret = string(secret)
 	}
-	credentials, err := p.openCredentials()
+	credentials, err := p.OpenCredentials()
 	if err != nil {
 		return nil, err
 	}

@@ -4,6 +4,8 @@ import (
 	"context"
 	"slices"
 	"sync"
+
+	"github.com/benchfs/benchfs/internal/job/launch/control"
 )
 
 // maxSourceErrors is how many errors of attached data are printed while the command runs, and again at its end. It
@@ -53,7 +55,7 @@ func (g *group) printSourceErrors(n *node, lines []string, atEnd bool) {
 // printLastMessages prints what has happened since the last pings. A program that gets an error usually ends at once,
 // and the nodes' logs are removed with the job. It must follow an inspection, which makes the agents query the mounts.
 func (s *finalizer) printLastMessages() {
-	_ = visitAll(s.g.nodes, pingTimeout, func(ctx context.Context, n *node) error {
+	_ = visitAll(s.g.nodes, control.PingTimeout, func(ctx context.Context, n *node) error {
 		// A node that may be dead must not use up the time for stage-out. Its last ping is the best that is known.
 		if !s.endings[n].silent {
 			_ = s.g.ping(ctx, n)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
-	"fmt"
 	"io"
 	"log"
 	"os"
@@ -18,28 +17,16 @@ import (
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/job/drain"
+	"github.com/benchfs/benchfs/internal/job/launch/agent"
+	"github.com/benchfs/benchfs/internal/job/launch/control"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
 )
 
-// takeover is what an agent needs to stage out in place of a coordinator that was killed. Slurm kills the coordinator
-// as soon as the batch script exits, and a shell exits on SIGTERM. The agents' steps live on until KillWait is over.
-type takeover struct {
-	Agents   []hello
-	StageOut []stage.Spec
-	LogFile  string // the coordinator's standard error, if that is a file
-	Salvage  salvageAdvice
-
-	AttachRequests int // see Job
-
-	// Unseen has, by node, the indexes in StageOut of the directories that the node does not share with the
-	// coordinator. It would write those results to its own disk, where the user would not look.
-	Unseen map[string][]int
-}
-
 // findUnseen sets t.Unseen. stagingDirs has those of the drains to directories, in order.
-func (t *takeover) findUnseen(g *group, stagingDirs []string) error {
+func (g *group) findUnseen(t *control.Takeover, stagingDirs []string) error {
 	probes, remove := placeProbes(t.StageOut, stagingDirs)
 	defer remove()
 	if len(probes) == 0 {
@@ -49,7 +36,7 @@ func (t *takeover) findUnseen(g *group, stagingDirs []string) error {
 	var mu sync.Mutex
 	t.Unseen = map[string][]int{}
 	return visitAll(g.nodes, requestTimeout, func(ctx context.Context, n *node) error {
-		unseen, err := methodListUnseen.retry(ctx, n, probes)
+		unseen, err := retryCall(ctx, n, control.MethodListUnseen, probes)
 
 		mu.Lock()
 		defer mu.Unlock()
@@ -95,98 +82,6 @@ func placeProbes(specs []stage.Spec, stagingDirs []string) (probes map[int]store
 	}
 }
 
-// listUnseen returns the indexes of the probes that do not exist on this host.
-func listUnseen(probes map[int]store.RawString) (unseen []int) {
-	for i, name := range probes {
-		if _, err := os.Lstat(string(name)); err != nil {
-			unseen = append(unseen, i)
-		}
-	}
-	return unseen
-}
-
-// selectOutputs returns the outputs that a node can save, and an error about the others if there are any.
-func (t *takeover) selectOutputs(node string) (specs []stage.Spec, err error) {
-	lacksDrain := false
-	for i, spec := range t.StageOut {
-		if !slices.Contains(t.Unseen[node], i) {
-			specs = append(specs, spec)
-			continue
-		}
-		lacksDrain = lacksDrain || spec.Drain
-		cause := fmt.Errorf("%s does not share this directory with the launching host", node)
-		err = errors.Join(err, spec.WrapError(cause))
-	}
-
-	// The next job resumes from all drains, so they must stay at the same snapshot. A stage-out may need released
-	// files, whose only data is in the drain's directory.
-	if lacksDrain {
-		return nil, err
-	}
-	return specs, err
-}
-
-// findRank returns a node's turn to take over, from 0. Those that can save the most outputs come first. All agents
-// have the same lists, which gives them an order without an election.
-func (t *takeover) findRank(node string) int {
-	order := slices.Clone(t.Agents)
-	slices.SortStableFunc(order, func(a, b hello) int {
-		ofA, _ := t.selectOutputs(a.Node)
-		ofB, _ := t.selectOutputs(b.Node)
-		return len(ofB) - len(ofA)
-	})
-	return slices.IndexFunc(order, func(h hello) bool { return h.Node == node })
-}
-
-const (
-	// The first numCandidates agents try to replace a lost coordinator, takeoverDelay apart. The first node often dies
-	// with the coordinator, which runs there. The delay exceeds pingTimeout, by which agents can differ in noticing the
-	// loss, and all turns must fit well into the time before Slurm's SIGKILL.
-	numCandidates = 3
-	takeoverDelay = pingTimeout + pingInterval
-	// takeoverTimeout is how long the others wait for that.
-	takeoverTimeout = (numCandidates + 1) * takeoverDelay
-)
-
-// followCoordinators returns when the coordinator is gone, and so are its replacements if any are needed.
-func (a *agent) followCoordinators(ctx context.Context) {
-	for tried := false; ; {
-		a.coordinator.awaitLoss(ctx, a.plan.Outage)
-
-		// Unless the agent is armed, there are no results to save, and it can clean up at once.
-		t := a.getState().Takeover
-		if t == nil || ctx.Err() != nil {
-			return
-		}
-
-		rank := t.findRank(a.plan.Node)
-
-		// An agent that is not a candidate must keep its daemon running for the one that is, so it waits until all
-		// have had their turn. A ping means that there is a new coordinator, which can be lost in its turn.
-		if tried || rank >= numCandidates {
-			if !a.coordinator.awaitPing(ctx, takeoverTimeout) {
-				return
-			}
-			continue
-		}
-
-		// Candidates that started together would each win some agents, and all give up. So each leaves those before
-		// it time to ping it.
-		if a.coordinator.awaitPing(ctx, time.Duration(rank)*takeoverDelay) {
-			continue
-		}
-
-		// Each tries only once, so that rivals cannot keep each other, and the nodes, busy forever.
-		tried = true
-
-		// awaitPing also returns false if ctx has ended. The node has then been stopped, and there is no job to
-		// take over.
-		if ctx.Err() != nil || t.run(a.plan, a.credentials) {
-			return
-		}
-	}
-}
-
 // preventTakeover disarms at least half of the agents, and waits up to timeout for that. If the coordinator left while
 // it is cut off from most of them, they would later stage out again without its node's data, and report results as lost
 // that have arrived.
@@ -204,7 +99,7 @@ func (g *group) preventTakeover(ctx context.Context, timeout time.Duration) {
 			}
 		})
 	}
-	if backoff.Sleep(ctx, lostAfter) {
+	if backoff.Sleep(ctx, control.LostAfter) {
 		g.log.Printf("stage-out has ended; waiting up to %v to notify the unreachable nodes", timeout)
 	}
 }
@@ -213,22 +108,27 @@ func (g *group) preventTakeover(ctx context.Context, timeout time.Duration) {
 func awaitDisarmed(ctx context.Context, n *node) bool {
 	for {
 		// Lost nodes are tried too, since one that refuses the connection has no agent to wait for.
-		callCtx, cancel := context.WithTimeout(ctx, pingTimeout)
-		_, err := methodArm.post(callCtx, n, nil)
+		callCtx, cancel := context.WithTimeout(ctx, control.PingTimeout)
+		_, err := control.MethodArm.Post(callCtx, n.peer(), nil)
 		cancel()
-		if err == nil || errors.As(err, new(refusedError)) || errors.Is(err, syscall.ECONNREFUSED) {
+		if err == nil || errors.As(err, new(control.RefusedError)) || errors.Is(err, syscall.ECONNREFUSED) {
 			return true
 		}
-		if !backoff.Sleep(ctx, pollInterval) {
+		if !backoff.Sleep(ctx, timing.PollInterval) {
 			return false
 		}
 	}
 }
 
-// run finishes the job as its new coordinator. If stage-out does not complete, the agents keep their data. It
+// RunAgent is [agent.Run] for an agent that can replace its coordinator.
+func RunAgent(in io.Reader, out io.Writer, self, daemonProgram string) error {
+	return agent.Run(in, out, self, daemonProgram, takeOver)
+}
+
+// takeOver finishes the job as its new coordinator. If stage-out does not complete, the agents keep their data. It
 // returns false if this agent should keep serving, because another coordinator is at work or a later candidate may
 // succeed.
-func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
+func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials) (done bool) {
 	// The agent's own output went to the dead coordinator, so messages go to the job's log, if this node sees that
 	// file. They are discarded until this agent has won: a failed candidate must not write to the log of a live
 	// job.
@@ -244,7 +144,7 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 
 	// The other agents watch this coordinator as they did the first, so that the next candidate follows if it dies.
 	var err error
-	g.livenessPort, err = openLivenessPort(g.ctx, p.Loopback, p.Interface)
+	g.livenessPort, err = control.OpenLivenessPort(g.ctx, p.Loopback, p.Interface)
 	if err != nil {
 		return false
 	}
@@ -254,10 +154,10 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 
 	// Two coordinators must not stage out to the same destination, or finalize a job that is still running. An agent
 	// refuses the ping while it has another, so a single refusal makes this one step back.
-	err = visitAll(g.nodes, takeoverDelay+pingInterval, g.attach)
+	err = visitAll(g.nodes, control.TakeoverDelay+control.PingInterval, g.attach)
 
 	// Other errors are those of unreachable agents, which the count below deals with.
-	if errors.As(err, new(refusedError)) {
+	if errors.As(err, new(control.RefusedError)) {
 		return false
 	}
 
@@ -283,11 +183,11 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	// termination.
 	waitCtx, endWait := context.WithCancel(ctx)
 	servers := g.listServers()
-	open := sync.OnceValues(func() (*outputs, error) { return t.openOutputs(ctx, g, p) })
+	open := sync.OnceValues(func() (*outputs, error) { return g.takeOverOutputs(ctx, t, p) })
 	served := make(chan struct{})
 	var release sync.WaitGroup
 	release.Go(func() {
-		fsys, err := t.releaseWaiters(waitCtx, servers, g.clientAuth)
+		fsys, err := releaseWaiters(waitCtx, t, servers, g.clientAuth)
 		if err != nil && waitCtx.Err() == nil {
 			g.log.Printf("cannot tell 'benchfs drain wait' that the job is ending: %v", err)
 		}
@@ -307,7 +207,7 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	o, err := open()
 	if err == nil {
 		_, salvageable, err = s.saveResults(ctx, o)
-		if _, unsaved := t.selectOutputs(p.Node); unsaved != nil {
+		if _, unsaved := t.SelectOutputs(p.Node); unsaved != nil {
 			err = errors.Join(err, unsaved)
 			salvageable = true
 			o.engine.MarkSalvageable()
@@ -338,11 +238,11 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 
 // releaseWaiters keeps 'benchfs drain wait' from using up the grace period. It has a client of its own, since a
 // cluster that is still electing a leader must not delay the wait for the other programs. It returns that, if any.
-func (t *takeover) releaseWaiters(ctx context.Context, servers []string, files auth.Files) (*client.FS, error) {
+func releaseWaiters(ctx context.Context, t *control.Takeover, servers []string, files auth.Files) (*client.FS, error) {
 	if !slices.ContainsFunc(t.StageOut, func(s stage.Spec) bool { return s.Drain }) {
 		return nil, nil
 	}
-	fsys, err := dialCluster(ctx, servers, files)
+	fsys, err := control.DialCluster(ctx, servers, files)
 	if err != nil {
 		return nil, err
 	}
@@ -364,10 +264,10 @@ func freeSpace(ctx context.Context, fsys *client.FS, open func() (*outputs, erro
 	}
 }
 
-// openOutputs takes over the destinations that this node can save.
-func (t *takeover) openOutputs(ctx context.Context, g *group, p plan) (*outputs, error) {
+// takeOverOutputs takes over the destinations that this node can save.
+func (g *group) takeOverOutputs(ctx context.Context, t *control.Takeover, p control.Plan) (*outputs, error) {
 	// Stage-out would succeed into a local directory of the same name, and the results would then be removed.
-	specs, unsaved := t.selectOutputs(p.Node)
+	specs, unsaved := t.SelectOutputs(p.Node)
 	if len(specs) == 0 {
 		return nil, unsaved
 	}
@@ -398,4 +298,20 @@ func findLogFile() string {
 	}
 	name, _ := os.Readlink("/proc/self/fd/2") // optional
 	return name
+}
+
+// instanceLog is the log of an agent that has taken over. An instance relays the output of its agent, but this node's
+// may be the one that has died. So each message goes to the first node that can print it.
+type instanceLog struct{ g *group }
+
+func (l instanceLog) Write(text []byte) (int, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), control.PingTimeout)
+	defer cancel()
+	written, err := os.Stdout.Write(text)
+	for _, n := range l.g.nodes[:min(len(l.g.nodes), control.NumCandidates)] {
+		if err != nil {
+			written, err = call(ctx, n, control.MethodPrint, text)
+		}
+	}
+	return written, err
 }

@@ -1,0 +1,246 @@
+package rendezvous
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/timing"
+	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/internal/job/launch/process"
+	"github.com/benchfs/benchfs/internal/job/launch/spawn"
+)
+
+// participant carries out rank 0's orders in one instance: it starts the node's agents and runs the command.
+type participant struct {
+	config  *Config
+	log     *log.Logger
+	signals <-chan os.Signal
+
+	terminate chan struct{} // closed when the command is to end
+	run       chan RunOrder // receives at most one
+
+	// mu guards the fields below, once participate has been called.
+	mu        sync.Mutex
+	status    instanceStatus
+	interrupt context.CancelFunc // ends the request that has the current status
+}
+
+// exchangeFunc performs methodPoll.
+type exchangeFunc func(context.Context, instanceStatus) (orders, error)
+
+func newParticipant(c *Config, status instanceStatus, signals <-chan os.Signal) *participant {
+	return &participant{
+		config: c, log: log.New(c.Log, "benchfs: ", 0), signals: signals, status: status, interrupt: func() {},
+		terminate: make(chan struct{}), run: make(chan RunOrder, 1),
+	}
+}
+
+// report changes the status, and has it sent at once.
+func (a *participant) report(change func(*instanceStatus)) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	change(&a.status)
+	a.status.Serial++
+	a.interrupt()
+}
+
+// poll sends the status, and returns the orders. seen is the serial number of the last ones.
+func (a *participant) poll(contact context.Context, exchange exchangeFunc, seen int) (orders, error) {
+	ctx, cancel := context.WithTimeout(contact, control.PingInterval+control.PingTimeout)
+	defer cancel()
+	a.mu.Lock()
+	a.status.Seen = seen
+	a.interrupt = cancel
+	status := a.status
+	a.mu.Unlock()
+
+	o, err := exchange(ctx, status)
+	if err != nil && !status.Leaving {
+		backoff.Sleep(ctx, timing.PollInterval)
+	}
+	return o, err
+}
+
+// participate returns the job's outcome, once the command and the agents have ended. contact ends when rank 0 is gone.
+func (a *participant) participate(contact context.Context, exchange exchangeFunc) outcome {
+	var tasks sync.WaitGroup
+	ctx, release := context.WithCancel(context.Background())
+	tasks.Go(func() { a.superviseCommand(ctx) })
+	terminate := sync.OnceFunc(func() { close(a.terminate) })
+
+	var last orders
+	nodeDir := ""
+	for last.Outcome == nil && contact.Err() == nil {
+		o, err := a.poll(contact, exchange, last.Serial)
+		if err != nil {
+			continue
+		}
+		if o.Plan != nil && o.Launches > last.Launches {
+			nodeDir = filepath.Join(o.Plan.Dir, o.Plan.Node)
+			tasks.Go(func() { a.runAgent(ctx, o.Launches, *o.Plan) })
+		}
+
+		// After an outage, several orders arrive together. The command must then not start at all, since the mount
+		// may be gone.
+		if o.Terminate || o.Outcome != nil {
+			terminate()
+		}
+		if o.Run != nil && last.Run == nil {
+			a.run <- *o.Run
+		}
+		last = o
+	}
+
+	if last.Outcome != nil {
+		a.report(func(s *instanceStatus) { s.Leaving = true })
+		_, _ = a.poll(contact, exchange, last.Serial) // otherwise rank 0 notices the exit of this process
+	} else if last.Run != nil {
+		a.log.Printf("rank 0 is gone; rank %d ends its command, and stays until the nodes have finished the job",
+			a.config.Rank.Index)
+	}
+
+	// A container or a Slurm task ends with this process. So it must outlast the agent, which may have to stage out.
+	terminate()
+	release()
+	tasks.Wait()
+	if last.Outcome != nil {
+		return *last.Outcome
+	}
+	result := outcome{Code: 1, Reason: "rank 0 was killed, or is unreachable"}
+	if _, err := os.Stat(nodeDir); err == nil && last.Run != nil {
+		result.Reason += "\nIf stage-out has not finished, " + last.Run.Salvage
+	}
+	return result
+}
+
+// agent.Run starts an agent, and returns when it has ended. The end of ctx releases one that has never had a
+// coordinator.
+func (a *participant) runAgent(ctx context.Context, number int, p control.Plan) {
+	h, l, err := spawn.StartLauncher(ctx, exec.Command(a.config.Program, "agent"), p)
+	r := launchResult{Number: number, Hello: h, Interrupted: errors.As(err, new(spawn.InterruptedError))}
+	if err != nil {
+		r.Error = err.Error()
+	}
+	a.report(func(s *instanceStatus) { s.Launched = r })
+	if err != nil {
+		return
+	}
+	defer l.Close(spawn.LauncherTimeout)
+	unregister := context.AfterFunc(ctx, l.Release)
+	defer unregister()
+
+	// An agent that takes over the job prints its messages there.
+	l.Relay(a.config.Log)
+}
+
+// superviseCommand runs the command when it is ordered, and handles this process's signals, until ctx has ended.
+func (a *participant) superviseCommand(ctx context.Context) {
+	var leftovers sync.WaitGroup
+	defer leftovers.Wait()
+	for terminated := false; ; {
+		select {
+		case <-ctx.Done():
+			return
+		case s := <-a.signals:
+			if process.IsStopSignal(s) {
+				terminated = true
+				a.reportTermination()
+			}
+		case run := <-a.run:
+			exit := outcome{process.ExitSignalBase + int(syscall.SIGTERM), "the command was not started"}
+			var group process.Group
+			if !terminated && !periodic.IsClosed(a.terminate) {
+				exit, group = a.runCommand(run)
+			}
+
+			// Both are reported together, or stage-out could begin before the leftovers are known.
+			group.Refresh()
+			a.report(func(s *instanceStatus) {
+				s.Exit = &exit
+				s.Leftovers = group.Describe()
+			})
+			leftovers.Go(func() { a.watchLeftovers(ctx, group) })
+		}
+	}
+}
+
+func (a *participant) reportTermination() { a.report(func(s *instanceStatus) { s.Terminated = true }) }
+
+func (a *participant) runCommand(run RunOrder) (outcome, process.Group) {
+	var forwarding sync.WaitGroup
+	defer forwarding.Wait()
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
+	signals := make(chan os.Signal)
+	stopping := make(chan struct{})
+	forwarding.Go(func() { a.forwardSignals(ctx, signals, stopping) })
+
+	cmd := a.config.NewCommand(slices.Concat(run.Env, a.config.Rank.ListVariables(run.Master)))
+	code, _, err := process.RunCommand(cmd, signals, a.config.Grace, func() {
+		close(stopping)
+		a.reportTermination()
+	})
+	if err != nil {
+		return outcome{code, err.Error()}, process.Group{}
+	}
+	return outcome{code, fmt.Sprint("the command has exited with status ", code)}, a.config.FindGroup(cmd)
+}
+
+// forwardSignals passes on this process's signals, and rank 0's order to terminate, until ctx ends. stopping is closed
+// once the command has been told to end.
+func (a *participant) forwardSignals(ctx context.Context, to chan<- os.Signal, stopping <-chan struct{}) {
+	terminate := a.terminate
+	for sent := false; ; {
+		var s os.Signal
+		select {
+		case <-ctx.Done():
+			return
+		case s = <-a.signals:
+		case <-terminate:
+			s = syscall.SIGTERM
+			terminate = nil
+		}
+
+		// If a scheduler signals all instances, each also gets the order, before or after. A second SIGTERM could
+		// interrupt the checkpoint that the first has started.
+		if s == syscall.SIGTERM && (sent || periodic.IsClosed(stopping)) {
+			continue
+		}
+		sent = sent || s == syscall.SIGTERM
+		select {
+		case to <- s:
+		case <-ctx.Done():
+			// The command has just exited, but those of the other instances must still be ended.
+			if process.IsStopSignal(s) {
+				a.reportTermination()
+			}
+		}
+	}
+}
+
+// leftoverInterval is the time between looks at what a command has left. Each reads /proc, but a longer time delays
+// stage-out.
+const leftoverInterval = 500 * time.Millisecond
+
+// watchLeftovers reports the members of the command's process group, and kills those that remain when ctx ends.
+func (a *participant) watchLeftovers(ctx context.Context, group process.Group) {
+	for len(group.Members) > 0 && backoff.Sleep(ctx, leftoverInterval) {
+		before := group.Describe()
+		group.Refresh()
+		if now := group.Describe(); !slices.Equal(now, before) {
+			a.report(func(s *instanceStatus) { s.Leftovers = now })
+		}
+	}
+	group.Kill()
+}

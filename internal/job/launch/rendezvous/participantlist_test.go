@@ -1,0 +1,133 @@
+package rendezvous
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"testing"
+
+	"github.com/benchfs/benchfs/internal/job/launch/control"
+)
+
+func newStatus(rank, count int) instanceStatus {
+	name := fmt.Sprint("h", rank)
+	return instanceStatus{Serial: 1, Arrival: arrival{
+		ID: name, Version: "1", Rank: rank, Count: count, Flags: map[string]string{"mount": "/m"},
+		Hostname: name, Machine: name, Node: name,
+	}}
+}
+
+// Whatever the order, a misfit is never seated, and fails the job exactly if it comes while an instance is missing.
+func TestParticipantListAdmitsInAnyOrder(t *testing.T) {
+	misfits := []struct {
+		spoil func(*arrival)
+		want  string
+	}{
+		{func(a *arrival) { a.Launch = "other" }, "another job"},
+		{func(a *arrival) { a.Version = "2" }, "has version 2"},
+		{func(a *arrival) { a.Count++ }, "expects"},
+		{func(a *arrival) { a.Rank = a.Count }, "expects"},
+		{func(a *arrival) { a.Rank = 0 }, "rank 0 has arrived twice"},
+		{func(a *arrival) { a.Flags["mount"] = "/n" }, "--mount is /n"},
+		{func(a *arrival) { a.Flags["grace"] = "1s" }, "but missing for rank 0"},
+		{func(a *arrival) { a.Flags = nil }, "--mount is missing"},
+		{func(a *arrival) { a.HasCommand = true }, "has a command"},
+		{func(a *arrival) { a.Machine = "h0" }, "one instance per node"},
+	}
+	for seed := range uint64(2000) {
+		random := rand.New(rand.NewPCG(seed, 0))
+		count := 2 + random.IntN(6)
+		misfit := misfits[random.IntN(len(misfits))]
+		imitated := 1 + random.IntN(count-1)
+		r := newParticipantList(newStatus(0, count))
+
+		// Rank 0 is there already, so its number marks the misfit's turn.
+		order := random.Perm(count)
+		for i, rank := range order {
+			if rank != 0 {
+				a := newStatus(rank, count).Arrival
+				if s, err := r.admit(a); err != nil || r.find(a) != s {
+					t.Fatalf("seed %d: rank %d is not seated: %v", seed, rank, err)
+				}
+				continue
+			}
+			a := newStatus(imitated, count).Arrival
+			a.ID = "misfit"
+			misfit.spoil(&a)
+			_, err := r.admit(a)
+			if err == nil || r.find(a) != nil {
+				t.Fatalf("seed %d: %+v is seated", seed, a)
+			}
+			if slices.Contains(order[i:], imitated) {
+				wantError(t, err, misfit.want)
+			}
+		}
+		fails := order[count-1] != 0 && misfit.want != "another job"
+		if r.missing != 0 || (r.cause != nil) != fails || (r.code != 0) != fails {
+			t.Fatalf("seed %d: %d missing, status %d, %v; want failure: %t", seed, r.missing, r.code, r.cause, fails)
+		}
+	}
+}
+
+// The job has the status of the first failure, however the reports are reordered and repeated.
+func TestParticipantListKeepsFirstFailure(t *testing.T) {
+	const count = 4
+	for seed := range uint64(1000) {
+		random := rand.New(rand.NewPCG(seed, 0))
+		r := newParticipantList(newStatus(0, count))
+		var reports []instanceStatus
+		for rank := range count {
+			running := newStatus(rank, count)
+			if rank > 0 {
+				_, err := r.admit(running.Arrival)
+				must(t, err)
+			}
+			exited := running
+			exited.Serial++
+			exited.Exit = &outcome{Code: max(0, random.IntN(10)-6)}
+			reports = append(reports, running, exited, exited)
+		}
+		want := 0
+		ended := map[int]bool{}
+		for _, i := range random.Perm(len(reports)) {
+			s := reports[i]
+			r.record(r.find(s.Arrival), s)
+			if s.Exit != nil {
+				ended[s.Arrival.Rank] = true
+				if want == 0 {
+					want = s.Exit.Code
+				}
+			}
+			if r.code != want || (r.cause != nil) != (want != 0) || r.haveCommandsEnded() != (len(ended) == count) {
+				t.Fatalf("seed %d: status %d, cause %v; want %d with %v ended", seed, r.code, r.cause, want, ended)
+			}
+		}
+	}
+}
+
+func TestParticipantListNamesMissingRanks(t *testing.T) {
+	r := newParticipantList(newStatus(0, 8))
+	_, err := r.admit(newStatus(2, 8).Arrival)
+	must(t, err)
+	if got := r.describeMissing(); got != "ranks 1 and 3-7" {
+		t.Errorf("got %q", got)
+	}
+}
+
+// The next job has the same address and secret. Instances of either must not fail the other.
+func TestRendezvousServerKeepsJobsApart(t *testing.T) {
+	m := &Server{livenessPort: control.LivenessPort{ID: "this"}, participants: newParticipantList(newStatus(0, 2))}
+	survivor := newStatus(1, 2)
+	survivor.RendezvousServer = "earlier"
+	_, err := m.receive(t.Context(), survivor)
+	wantError(t, err, "another job")
+
+	_, err = m.participants.admit(newStatus(1, 2).Arrival)
+	must(t, err, m.participants.cause)
+	m.outcome = &outcome{}
+	next := newStatus(1, 2)
+	next.Arrival.ID = "next"
+	if s, err := m.receive(t.Context(), next); s != nil || err != nil {
+		t.Errorf("got %v, %v; want the instance to try again", s, err)
+	}
+}
