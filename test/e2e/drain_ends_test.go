@@ -107,7 +107,7 @@ func testUndoAfterFailure(j *endingJob) {
 
 // The command exits with 0, and a round before the last one publishes what it has left.
 func testUndoAfterTermination(j *endingJob) {
-	j.runScript(0, j.drainFlag()+" --grace 2m", `cd out; echo good >last; benchfs drain wait
+	j.runScript(interrupted, j.drainFlag()+" --grace 2m", `cd out; echo good >last; benchfs drain wait
 		trap '' TERM; kill $PPID; await "grep -q 'terminatin[g]' $H/log"; echo half >last; benchfs drain wait`)
 	j.expectFiles("last=half")
 	j.expect("log", "To bring them back")
@@ -192,7 +192,7 @@ func (j *endingJob) killMount() {
 			os.write(a, b"half"); os.fsync(a); os.write(a, b"lost"); os.kill(int(sys.argv[1]), 9)
 		' $(grep -la -e "--supervised.--serve[r].*$TMPDIR" /proc/[0-9]*/cmdline | cut -d/ -f3)
 		cd $H; await "grep -q 'unexpectedl[y]' log"`)
-	j.wait(1)
+	j.wait(interrupted)
 	j.expect("log", "its mount has died")
 }
 

@@ -225,7 +225,7 @@ func TestWaitForSpaceEndsAfterLossOfHost(t *testing.T) {
 	mustSucceed(t, s.Hosts[2].PowerOff())
 	j.on(0, "cd out; ! yes | split -b 70M 2>>~/log")
 	j.expect("log", "it keeps failing")
-	j.end(1)
+	j.end(interrupted)
 }
 
 // runRanks runs a script that many times on each host at once, with different values of $RANK.

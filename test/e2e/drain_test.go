@@ -260,7 +260,7 @@ func TestLostWritesOutliveTheirMount(t *testing.T) {
 		mount=$(grep -la -e "--supervised.--server.*$TMPDIR" /proc/[0-9]*/cmdline | cut -d/ -f3)
 		mkdir -p out; fails closing dd if=/dev/urandom of=out/shard bs=64k count=1; echo 2 >out/marker; cd $H
 		benchfs stage out other:/out || :; trap "" TERM; kill -9 $mount || :`)
-	j.wait(1)
+	j.wait(interrupted)
 	if got := listContents(t, j.dir+"/out"); got != "marker=1 shard=1 ~partial/marker=2" {
 		t.Errorf("the destination holds %s", got)
 	}

@@ -34,7 +34,7 @@ func TestEndOfMountStopsTheJob(t *testing.T) {
 				until [ "$stopped" ]; do sleep 0.05 || :; done
 				touch fs/bare || :; await "benchfs ls /" # the daemon restarts with its agent
 				benchfs put b /out; benchfs drain wait || echo wait $?`)
-			j.wait(1)
+			j.wait(interrupted)
 			j.expect("log", tt.want+"; stopping the command")
 			j.expect("log", "\nwait 1")
 			if got := listContents(t, j.dir+"/out"); got != "a=1 b=1 ~partial/b=2" {
@@ -64,7 +64,7 @@ func TestMountKilledAsCommandExits(t *testing.T) {
 			j := newLocalJob(t)
 			j.startScript("", "--stage-out out:/out", findOwn+`trap "" TERM; victim=$(own `+victim+`)
 				mkdir -p out; echo 1 >out/synced; sync out/synced out; exec 3>out/new 4>scratch; kill -9 $victim`)
-			j.wait(1)
+			j.wait(interrupted)
 			j.expect("log", "'/out/new': may be missing or incomplete")
 			j.expect("log", "'/scratch': may be missing or incomplete")
 			sh(t, j.dir, "grep -w new out/benchfs-partial-*/benchfs-missing.txt")
@@ -82,7 +82,7 @@ func TestMountKilledInNotification(t *testing.T) {
 	j := newPerNodeJob(t)
 	program, err := os.ReadFile("testdata/stuck_mount.py")
 	mustSucceed(t, err, hosts.WriteFile(j.Home+"/stuck.py", string(program)))
-	j.expectExit(1, "the mount has exited", j.start(0, 0, overSSH+"-- /usr/bin/python3 stuck.py"))
+	j.expectExit(interrupted, "the mount has exited", j.start(0, 0, overSSH+"-- /usr/bin/python3 stuck.py"))
 	j.home.expect("log0", "h1: its mount has died")
 	j.expectClean()
 }
@@ -96,7 +96,7 @@ func TestAbortedConnectionStopsTheJob(t *testing.T) {
 	// The descriptor keeps the mount in place, so that MNT_FORCE only aborts its connection.
 	mustSucceed(t, j.Hosts[1].RunAsRoot(fmt.Sprintf(`/usr/bin/python3 -c 'import ctypes, os
 os.open("%s/fs", os.O_PATH); ctypes.CDLL(None).umount2(b"%[1]s/fs", 1)'`, j.Temp)))
-	j.expectExit(1, "rank1: the FUSE connection of its mount was aborted", all...)
+	j.expectExit(interrupted, "rank1: the FUSE connection of its mount was aborted", all...)
 	j.expectClean()
 }
 
@@ -125,7 +125,7 @@ func TestKilledMountUnderEightRanks(t *testing.T) {
 	all := j.startAll(byDirectory + `--drain out:/out -- sh -ec 'trap : TERM; seq 8 | xargs -P8 -n1 sh -e rank || :'`)
 	j.home.await("all ranks", func() bool { return len(strings.Fields(j.home.read("busy"))) == numRanks })
 	j.Hosts[1].Signal(hosts.Mount, syscall.SIGKILL)
-	j.expectExit(1, "rank1: its mount has died", all...)
+	j.expectExit(interrupted, "rank1: its mount has died", all...)
 
 	// Each file that a rank has closed is whole at the destination or among the survivors, or is that node's and named.
 	survivors := regexp.MustCompile(`out/benchfs-partial-[\w-]+`).FindString(j.readLog(0))

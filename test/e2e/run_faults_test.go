@@ -202,7 +202,7 @@ func TestRunSavesSmallFilesOfSurvivors(t *testing.T) {
 		j.on(host, fmt.Sprintf("for i in $(seq 0 19); do echo data >%d-$i; done; sync %[1]d-*", host))
 	}
 	mustSucceed(t, j.site.Hosts[2].PowerOff())
-	j.end(1)
+	j.end(interrupted)
 	partial := strings.TrimSpace(sh(t, j.dir, "echo out/*"))
 	for i := range 20 {
 		j.expect(fmt.Sprint(partial, "/0-", i), "data")
@@ -231,12 +231,12 @@ func TestRunAfterHostFaults(t *testing.T) {
 			h2.Signal(hosts.Any, syscall.SIGSTOP)
 			h2.Signal(hosts.Any, syscall.SIGKILL)
 			j.awaitOutput("another has taken its place")
-			j.end(128 + int(syscall.SIGTERM))
+			j.end(interrupted)
 			j.expect("log", "h2: its mount has died")
 		},
 		"power lost just now": func(j *hostsJob, _, _, h3 *hosts.Host) {
 			mustSucceed(j.t, h3.PowerOff())
-			j.end(1)
+			j.end(interrupted)
 			j.expect("log", "h3: its mount has not confirmed")
 		},
 		"coordinator and agents killed": func(j *hostsJob, h1, h2, h3 *hosts.Host) {

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"regexp"
 	"runtime"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -44,7 +45,11 @@ type perNodeJob struct {
 
 func newPerNodeJob(t *testing.T) *perNodeJob {
 	t.Parallel()
-	j := &perNodeJob{Site: hosts.New(t, Build(t)), t: t}
+	return newPerNodeJobOn(t, hosts.New(t, Build(t)))
+}
+
+func newPerNodeJobOn(t *testing.T, s *hosts.Site) *perNodeJob {
+	j := &perNodeJob{Site: s, t: t}
 	j.home = localJob{t: t, dir: j.Home}
 	t.Cleanup(func() {
 		if t.Failed() {
@@ -151,7 +156,8 @@ func TestRunPerNodeFailsTogether(t *testing.T) {
 // Interrupts that were meant for the command do not abort stage-out.
 func TestRunPerNodeSavesAfterInterrupts(t *testing.T) {
 	j := newPerNodeJob(t)
-	j.expectExit(0, "", j.startAll(byDirectory+`--stage-out out:/ -- sh -ec 'trap "" INT TERM; cd $BENCHFS_MOUNT
+	j.expectExit(interrupted, "", j.startAll(byDirectory+`--stage-out out:/ -- sh -ec 'trap "" INT TERM
+		cd $BENCHFS_MOUNT
 		echo saved >$NODE_RANK; until [ -s 0 -a -s 1 -a -s 2 ]; do sleep 0.05; done
 		for i in 1 2 3 4; do kill -INT $PPID; sleep 0.05; done'`)...)
 	j.expectSaved(0, 1, 2)
@@ -239,25 +245,25 @@ func TestRunPerNodeFaults(t *testing.T) {
 			for _, host := range signaled {
 				j.Hosts[host].Signal(hosts.Coordinator, syscall.SIGTERM)
 			}
-			j.expectExit(0, "", 0, 1, 2)
+			j.expectExit(interrupted, "", 0, 1, 2)
 			j.expectSaved(0, 1, 2)
 		})
 	}
 	test("kill an instance", saveOnTerm, func(_ *testing.T, j *perNodeJob) {
 		j.Hosts[2].Signal(hosts.Coordinator, syscall.SIGKILL)
-		j.expectExit(1, "rank 2 on h3 is gone", 0, 1)
+		j.expectExit(interrupted, "rank 2 on h3 is gone", 0, 1)
 		j.expectSaved(0, 1)
 	})
 	test("kill rank 0", saveOnTerm, func(_ *testing.T, j *perNodeJob) {
 		j.Hosts[0].Signal(hosts.Coordinator, syscall.SIGKILL)
-		j.expectExit(1, "rank 0 is gone", 1, 2)
+		j.expectExit(interrupted, "rank 0 is gone", 1, 2)
 		j.expectSaved(1, 2)
 		j.home.expect("log1", "rank0 continues with stage-out")
 	})
 	test("kill the container of rank 0", "--replicas 2 "+saveOnTerm, func(t *testing.T, j *perNodeJob) {
 		j.Hosts[0].Signal(hosts.Any, syscall.SIGSTOP)
 		j.Hosts[0].Signal(hosts.Any, syscall.SIGKILL)
-		j.expectExit(1, "rank 0 is gone", 1, 2)
+		j.expectExit(interrupted, "rank 0 is gone", 1, 2)
 		j.home.expect("log1", "rank1 continues with stage-out")
 		for _, h := range j.Hosts {
 			mustSucceed(t, h.Reset())
@@ -266,7 +272,7 @@ func TestRunPerNodeFaults(t *testing.T) {
 	for _, role := range []hosts.Role{hosts.Agent, hosts.Mount} {
 		test("kill one "+string(role), ignoreFailedSave, func(t *testing.T, j *perNodeJob) {
 			j.Hosts[1].Signal(role, syscall.SIGKILL)
-			j.expectExit(1, "rank1: its mount has died", 0, 1, 2)
+			j.expectExit(interrupted, "rank1: its mount has died", 0, 1, 2)
 			if got := listContents(t, j.Home+"/out"); got != "~partial/0=saved ~partial/2=saved" {
 				t.Errorf("the destination holds %q", got)
 			}
@@ -299,6 +305,42 @@ func TestRunPerNodeFaults(t *testing.T) {
 		j.expectExit(0, "", early, j.start(1, 2, line), j.start(2, 0, line))
 		j.expectSaved(0, 1, 2)
 	})
+}
+
+// A host vanishes, and the scheduler starts its rank again. The others end long before the outage timeout, and their
+// next run meets the replacement, which has waited.
+func TestRunPerNodeReplacement(t *testing.T) {
+	tier.Require(t, tier.Long)
+	hosts.Require(t)
+	for lost, message := range map[int]string{2: "has been replaced", 0: "rank 0 is gone"} {
+		t.Run(fmt.Sprint("rank ", lost), func(t *testing.T) {
+			t.Parallel()
+			const spareHost = 3
+			s, err := hosts.Open(hosts.Config{Hosts: spareHost + 1, Bin: Build(t), DiskBytes: 4 << 30})
+			mustSucceed(t, err)
+			t.Cleanup(func() { mustSucceed(t, s.Close()) })
+			j := newPerNodeJobOn(t, s)
+
+			// The second run only checks that it has the first one's results.
+			const line = byDirectory + `--outage-timeout 1h --drain out:/ -- sh -ec 'cd $BENCHFS_MOUNT
+				if [ -e $NODE_RANK ]; then exit; fi
+				echo saved >$NODE_RANK; benchfs drain wait; echo started; sleep 600'`
+			j.awaitOutput("started", j.startAll(line)...)
+			survivors := slices.DeleteFunc([]int{0, 1, 2}, func(rank int) bool { return rank == lost })
+
+			// The lost host stays off. Its closed ports would tell the others that its instance is gone.
+			mustSucceed(t, j.Hosts[lost].PowerOff())
+			next := []int{j.start(spareHost, lost, line)}
+			j.expectExit(interrupted, "", survivors...)
+			j.awaitOutput(message, survivors[0])
+
+			for _, rank := range survivors {
+				next = append(next, j.start(rank, rank, line))
+			}
+			j.expectExit(0, "", next...)
+			j.expectSaved(0, 1, 2)
+		})
+	}
 }
 
 // The other nodes are a majority, but must not take over a job whose results have arrived.

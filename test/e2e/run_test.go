@@ -157,6 +157,9 @@ func TestRunStagesAndReports(t *testing.T) {
 	j.expect("job.html", "results/both")
 }
 
+// interrupted is the exit status that asks for another run.
+const interrupted = 75
+
 // A scheduler signals every process of a job, and the command's children may outlive the command.
 func TestRunStagesOutAfterSIGTERM(t *testing.T) {
 	NeedMount(t)
@@ -207,7 +210,7 @@ func TestRunSavesSurvivorsIfMountDies(t *testing.T) {
 		if touch fs/bare; then exit 9; fi'`)
 	j.awaitOutput("started")
 	j.signal("--supervised\x00--server", syscall.SIGKILL)
-	j.wait(1)
+	j.wait(interrupted)
 	j.expect("log", "not connected")
 	j.expect("log", "'/open': may be missing or incomplete")
 	if got := listContents(t, j.dir+"/out"); got != "a=input ~partial/a=half ~partial/b=whole" {

@@ -82,7 +82,8 @@ cannot finish, the nodes keep the data and a command to salvage it is printed.
 For several S3 servers, Google, Azure and others, see 'benchfs help locations'.
 
 COMMAND gets BENCHFS_MOUNT, BENCHFS_SERVER and BENCHFS_SECRET_FILE. The exit
-status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
+status is that of COMMAND, or 1 if it succeeded and anything else failed. It is
+75 if the job was interrupted, as by a lost node, and should be run again.`,
 		Example: `  benchfs run --mount /tmp/$USER-fs --attach s3://sets/v2:/data --drain ~/run:/out -- srun ./train
   benchfs run --mount /tmp/$USER-fs --stage-in ~/data --stage-out ~/results -- srun python train.py
   benchfs run --hosts 'cn[1-8]' --scratch /nvme --replicas 2 --mount /tmp/$USER-fs -- mpirun ./solver

@@ -38,6 +38,7 @@
 //
 //   - A job succeeds only if every mount has confirmed its final commit, and every result that the job has closed is
 //     at its destination.
+//   - A job whose command was told to stop, or that has lost a node, does not succeed (lifecycle.go).
 //   - However the command ends, the last round runs. From the moment at which the job fails or is terminated, rounds
 //     keep what they replace. No state from after the death or removal of a mount is published.
 //   - From the start of the command until the coordinator says otherwise, an agent does not remove data that is to be
@@ -55,7 +56,7 @@
 //  2. Launch the agents, choose a network (survey.go), and start the daemons (group.start) and the mounts.
 //  3. Lock the destinations (outputs.go), stage in, restore and attach. Then arm the agents: give them what they need
 //     to stage out alone (control.Takeover).
-//  4. Run the command, while caches are filled and drains copy results (background.go).
+//  4. Run the command, while caches are filled and drains copy results (execution.go, background.go).
 //  5. Wait for the processes that it has left, finalize the mounts (finalize.go), and stage out, which is
 //     the last round of the drains too.
 //  6. Disarm the agents, and only then have them remove the data (group.stop).

@@ -199,6 +199,15 @@ func (s *finalizer) finalizeNode(ctx context.Context, n *node) (control.Finalize
 	return retryCall(ctx, n, control.MethodFinalize, control.None{})
 }
 
+// hasLostNode reports whether a mount has ended before its final commit, or a node has not answered since the command
+// has ended. It must follow finalize.
+func (s *finalizer) hasLostNode() bool {
+	return slices.ContainsFunc(s.g.nodes, func(n *node) bool {
+		e := s.endings[n]
+		return e.finalized.Ended != "" || errors.Is(e.err, errNodeLost) || e.silent && n.isLost()
+	})
+}
+
 // updateLostPaths gives the files that have lost changes their current paths. A mount does not see the renames of other
 // hosts, such as that by which rank 0 completes a checkpoint. It must follow finalize, which commits those renames.
 func (s *finalizer) updateLostPaths(ctx context.Context) {

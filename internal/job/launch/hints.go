@@ -71,8 +71,8 @@ func (j *Job) explainMissingCommand(err error) error {
 
 // listHints explains the outcome of a command that seems to have missed the mount. It follows the last round.
 func (j *Job) listHints(ctx context.Context, o *outputs, record jobreport.Job) []string {
-	// A command that was stopped may not have reached its data yet.
-	if j.Mount == "" || len(j.Command) == 0 || j.wasStopped(o) || record.ExitCode > process.ExitSignalBase {
+	// A command that was killed may not have reached its data yet.
+	if j.Mount == "" || len(j.Command) == 0 || record.ExitCode > process.ExitSignalBase {
 		return nil
 	}
 
@@ -107,12 +107,4 @@ func (j *Job) listHints(ctx context.Context, o *outputs, record jobreport.Job) [
 	ctx, cancel := context.WithTimeout(ctx, control.PingTimeout) // a hint is not worth waiting for a cluster that hangs
 	defer cancel()
 	return append(hints, ended.DescribeDiscarded(o.g.client.WithContext(ctx).ReadDir)...)
-}
-
-// wasStopped reports whether the job was terminated, other than because the command of one of its instances had failed.
-func (j *Job) wasStopped(o *outputs) bool {
-	if m := j.instances; m != nil && m.HasFailedCommand() {
-		return false
-	}
-	return o.terminated.Load()
 }

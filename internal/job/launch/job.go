@@ -15,7 +15,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"syscall"
 	"time"
 
@@ -78,9 +77,9 @@ type Job struct {
 // scheduler may be about to kill the job.
 const reportTimeout = timing.SchedulerGrace / 3
 
-// Run runs the job and returns the command's exit code, or 0 if it did not get that far. An error
-// means that something other than the command failed. ctx cancels startup and stage-in only; later,
-// Run handles the process's signals itself.
+// Run runs the job and returns its exit status, which [lifecycle.end] decides, or 0 if an error has prevented the
+// start. An error means that something other than the command failed. ctx cancels startup and stage-in only; later, Run
+// handles the process's signals itself.
 func (j *Job) Run(ctx context.Context) (code int, err error) {
 	ctx, signals, stop := catchSignals(ctx)
 	defer stop()
@@ -127,12 +126,15 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	// If the start fails, a new cluster holds only copies, and is removed. A salvaged one holds the results of an
 	// earlier job, and is kept.
 	o := &outputs{g: g, specs: j.StageOut}
-	abandon := func(err error) error {
+	life := j.newLifecycle()
+	abandon := func(err error) (int, error) {
 		if errors.Is(err, publish.ErrSuperseded) && j.Salvage != "" {
 			err = describeIncomplete(err, salvage)
 		}
 		o.close(j.Salvage != "")
-		return errors.Join(err, g.stop(j.Salvage != ""))
+
+		// The status of any other failure is left to the caller, which knows more kinds of errors.
+		return life.end(incidents{lostNode: g.mounts.Err() != nil}), errors.Join(err, g.stop(j.Salvage != ""))
 	}
 
 	// Stage-in can take hours, which would be wasted once a mount has died.
@@ -144,15 +146,24 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 		err = fmt.Errorf("%w, so the command was not started. Run the job again", ended)
 	}
 	if err != nil {
-		return 0, abandon(err)
+		return abandon(err)
 	}
 	b, err := j.startBackground(ctx, o, signals)
 	if err != nil {
-		return 0, abandon(err)
+		return abandon(err)
 	}
 
 	// ctx is not passed on. SIGTERM cancels it, and stage-out must run after exactly that signal.
-	return j.execute(o, b, signals, salvage)
+	e := &execution{job: j, outputs: o, background: b, salvage: salvage, life: life}
+	return e.run(signals)
+}
+
+func (j *Job) newLifecycle() lifecycle {
+	l := lifecycle{hasCommand: len(j.Command) > 0}
+	if len(j.StageOut) > 0 {
+		l.linger = j.Linger
+	}
+	return l
 }
 
 // catchSignals returns the signals that are meant for the command, and a context that a hangup cancels too.
@@ -178,80 +189,6 @@ func catchSignals(ctx context.Context) (context.Context, chan os.Signal, context
 	// The channel is read only once the command runs. Until then, a hangup must cancel the start through ctx.
 	ctx, stop := signal.NotifyContext(ctx, syscall.SIGHUP)
 	return ctx, signals, stop
-}
-
-// execute runs the command on a cluster that is ready, and finishes the job.
-func (j *Job) execute(
-	o *outputs, b *background, signals chan os.Signal, salvage control.SalvageAdvice,
-) (_ int, err error) {
-	g := o.g
-	waitCtx, endWait := context.WithCancel(context.Background()) // for background processes
-	defer endWait()
-
-	// announce runs at the first termination signal, during the command or after it. SIGKILL will follow without
-	// notice, so it prints the way to salvage now, lifts the drain's rate limit, and cuts the wait for leftover
-	// processes down to the grace period. The job counts as failed whatever its exit code, since many programs exit
-	// with 0 on SIGTERM, even in the middle of a save.
-	announce := sync.OnceFunc(func() {
-		time.AfterFunc(j.Grace, endWait)
-		o.terminated.Store(true)
-		o.hurry(true)
-		if b.drainer != nil {
-			b.drainer.Hurry()
-		}
-
-		// A job that has lost its destination has no stage-out, and ends with other advice.
-		if len(j.StageOut) > 0 && o.owned.Err() == nil {
-			g.log.Printf("terminating. If stage-out does not finish, %s", salvage.Repeat)
-		}
-	})
-
-	// However the command ends, even if it cannot be started, the steps after it still run. A failed job's
-	// checkpoints and logs are results too, and the nodes must be cleaned up.
-	record := jobreport.Job{Command: j.Command, Start: time.Now()}
-	var grace time.Duration
-	var command process.Group
-	switch m := j.instances; {
-	case len(j.Command) == 0:
-	case m != nil:
-		order := rendezvous.RunOrder{Env: j.listVariables(g), Salvage: salvage.Repeat}
-		record.ExitCode, grace = m.RunCommands(g.mounts, g.isWhole, order, signals, announce)
-		command.ListRemote = m.ListLeftovers
-
-		// Another instance may yet get a termination signal.
-		unregister := context.AfterFunc(m.Ending(), announce)
-		defer unregister()
-	default:
-		cmd := j.newCommand(j.listVariables(g))
-		record.ExitCode, grace, err = process.RunCommand(cmd, signals, j.Grace, announce)
-		command = j.findGroup(cmd)
-	}
-	record.End = time.Now()
-
-	// A salvage run without a command also has the exit code 0, but that says nothing about how the earlier job has
-	// ended.
-	o.hurry(len(j.Command) == 0 || record.ExitCode != 0)
-
-	// process.RunCommand no longer reads the signals. From here on only the user can abort, with a second Ctrl-C.
-	stageCtx, cancel := context.WithCancel(context.Background())
-	defer cancel()
-	go watchSignals(stageCtx, signals, g.log, announce, cancel)
-
-	// An abort also ends the wait for leftover processes.
-	context.AfterFunc(stageCtx, endWait)
-
-	// Processes that the command has left get the rest of the grace period if it was terminated. Otherwise they get
-	// Linger, but only if what they write would be saved.
-	if grace == 0 && len(j.StageOut) > 0 {
-		grace = j.Linger
-	}
-	s := newFinalizer(g, j.StageOut)
-	s.command = command
-
-	// The background work ends after that wait, so that the drain keeps saving what those processes write.
-	s.awaitWriters(waitCtx, grace)
-	b.finish(stageCtx, &record)
-	return record.ExitCode, errors.Join(err, j.finish(stageCtx, s, o, record, salvage))
 }
 
 // prepare returns the agents' plan, and checks what it can before any node is started.
@@ -516,69 +453,6 @@ func (j *Job) newCommand(variables []string) *exec.Cmd {
 		cmd.Env = append(cmd.Env, "PATH="+cmp.Or(os.Getenv("PATH"), "/usr/bin:/bin")+":"+filepath.Dir(j.Program))
 	}
 	return cmd
-}
-
-// watchSignals handles signals after the command has exited. Only a repeated SIGINT calls abort: a
-// scheduler sends SIGTERM more than once, and the first Ctrl-C may have been meant for the command.
-func watchSignals(ctx context.Context, signals <-chan os.Signal, log *log.Logger, announce, abort func()) {
-	for interrupted := false; ; {
-		select {
-		case <-ctx.Done():
-			return
-		case s := <-signals:
-			switch {
-			case s == syscall.SIGINT && interrupted:
-				abort()
-			case s == syscall.SIGINT:
-				interrupted = true
-				log.Print("finishing the job; interrupt again to abort stage-out and keep the data")
-			case process.IsStopSignal(s):
-				announce()
-			}
-		}
-	}
-}
-
-// finish stages out, reports and stops the cluster. Stage-out precedes the report because time may be short.
-func (j *Job) finish(
-	ctx context.Context, s *finalizer, o *outputs, record jobreport.Job, salvage control.SalvageAdvice,
-) error {
-	var err error
-	g := s.g
-	profiles, salvageable, stageErr := s.saveResults(ctx, o)
-	o.close(salvageable)
-	record.Profiles = profiles
-	if d := record.Drain; d != nil {
-		d.CopiedAfterBytes = o.engine.Copied() - d.CopiedBytes
-	}
-	if j.Report != "" {
-		if e := j.writeReport(ctx, o, record); e != nil {
-			err = errors.Join(err, fmt.Errorf("write report %s: %v", j.Report, e))
-		}
-	}
-
-	// Leftover processes must be dead before the unmount, or they would write to the directory underneath.
-	s.command.Kill()
-	if len(j.StageOut) > 0 && !salvageable {
-		g.preventTakeover(ctx, j.Outage)
-	}
-
-	// The hints need the cluster, but are printed last, where the user will look.
-	var hints []string
-	if stageErr == nil || record.ExitCode != 0 { // otherwise results may have been written, and lost
-		hints = j.listHints(ctx, o, record)
-	}
-
-	// The data stays if another attempt could save more, and after a salvage run that was not asked to save anything.
-	onlyInspects := j.Salvage != "" && len(j.StageOut) == 0
-	err = errors.Join(err, g.stop(salvageable || onlyInspects))
-	if salvageable {
-		stageErr = describeIncomplete(stageErr, salvage)
-	}
-	for _, line := range hints {
-		g.log.Print("hint: ", line)
-	}
-	return errors.Join(err, stageErr)
 }
 
 func (j *Job) writeReport(ctx context.Context, o *outputs, record jobreport.Job) error {

@@ -45,7 +45,9 @@ func TestOnlySecondInterruptAbortsStageOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, abort := context.WithCancel(t.Context())
 		signals := make(chan os.Signal, 4)
-		go watchSignals(ctx, signals, log.New(io.Discard, "", 0), func() {}, abort)
+		o := &outputs{g: newGroup("", nil, log.New(io.Discard, "", 0))}
+		e := &execution{job: &Job{}, outputs: o, background: &background{}, endWait: func() {}, abort: abort}
+		go e.watchSignals(ctx, signals)
 		for i, s := range []os.Signal{syscall.SIGTERM, syscall.SIGINT, syscall.SIGTERM, syscall.SIGINT} {
 			signals <- s
 			synctest.Wait()

@@ -92,6 +92,11 @@ func (o *outputs) close(keep bool) {
 	}
 }
 
+// isSuperseded reports whether another job has taken a destination.
+func (o *outputs) isSuperseded() bool {
+	return o.engine != nil && errors.Is(context.Cause(o.owned), publish.ErrSuperseded)
+}
+
 // hurry lifts the drain's rate limit because the job is ending. If it has failed, all further rounds also keep what
 // they replace: a dying program may leave a half-written checkpoint, and a round before the last may publish that.
 func (o *outputs) hurry(failed bool) {
@@ -123,6 +128,7 @@ func (o *outputs) finish(ctx context.Context, v *verdict) (salvageable bool, err
 	// All destinations get one state together. If another job has taken one of them, none gets anything, not even
 	// survivors. Any other error will show in the round itself.
 	if err := o.engine.CheckOwner(ctx); errors.Is(err, publish.ErrSuperseded) {
+		o.disown(err) // the watcher may have yet to notice
 		return true, err
 	}
 

@@ -288,7 +288,7 @@ func testNodeKilled(u *user) {
 	defer u.site.restoreNode(u.t, 2)
 	u.run("touch continue")
 	u.awaitOutput("run exited with", 1)
-	u.expect("log", "run exited with 1")
+	u.expect("log", "run exited with 75")
 	u.expect("log", "n3: its mount has died") // its ports refuse connections
 	u.expect("log", "n3: its mount has not confirmed")
 	u.expect("log", "n3: node lost")

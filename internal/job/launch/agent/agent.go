@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"bufio"
 	"context"
 	"encoding/json"
 	"errors"
@@ -128,11 +129,17 @@ func Run(in io.Reader, out io.Writer, self, daemonProgram string, takeOver TakeO
 		return err
 	}
 	abandoned := make(chan struct{})
+	orphaned, reportLoss := context.WithCancel(context.Background())
+	defer reportLoss()
 	go func() {
-		_, _ = io.Copy(io.Discard, in)
-		close(abandoned)
+		defer close(abandoned)
+		for lines := bufio.NewScanner(in); lines.Scan(); {
+			if lines.Text() == control.CoordinatorLost {
+				reportLoss()
+			}
+		}
 	}()
-	a.awaitEnd(abandoned)
+	a.awaitEnd(abandoned, orphaned)
 	return nil
 }
 
@@ -275,8 +282,9 @@ func (a *agent) serve() (shutDown func(), _ error) {
 }
 
 // awaitEnd returns when the node is stopped or has no coordinator left. abandoned is closed at the end of standard
-// input, which means nothing to a job once it has begun: ssh may have lost its connection.
-func (a *agent) awaitEnd(abandoned <-chan struct{}) {
+// input, which means nothing to a job once it has begun: ssh may have lost its connection. orphaned ends if the
+// input says that the first coordinator is gone.
+func (a *agent) awaitEnd(abandoned <-chan struct{}, orphaned context.Context) {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	go func() {
@@ -301,7 +309,7 @@ func (a *agent) awaitEnd(abandoned <-chan struct{}) {
 
 	// The first ping says where the coordinator's liveness port is.
 	if a.coordinator.AwaitPing(ctx, firstPingTimeout) {
-		a.followCoordinators(ctx)
+		a.followCoordinators(ctx, orphaned)
 	}
 }
 
@@ -578,9 +586,15 @@ func closeInherited() {
 }
 
 // followCoordinators returns when the coordinator is gone, and so are its replacements if any are needed.
-func (a *agent) followCoordinators(ctx context.Context) {
-	for tried := false; ; {
-		a.coordinator.AwaitLoss(ctx, a.plan.Outage)
+func (a *agent) followCoordinators(ctx, orphaned context.Context) {
+	// orphaned says nothing about the replacements, so it cuts only the first wait short.
+	first, cancel := context.WithCancel(ctx)
+	defer cancel()
+	context.AfterFunc(orphaned, cancel)
+	watching := first
+
+	for tried := false; ; watching = ctx {
+		a.coordinator.AwaitLoss(watching, a.plan.Outage)
 
 		// Unless the agent is armed, there are no results to save, and it can clean up at once.
 		t := a.getState().Takeover

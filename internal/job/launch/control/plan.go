@@ -91,6 +91,9 @@ type Hello struct {
 	HasMount bool // set by the coordinator
 }
 
+// CoordinatorLost is a line that may follow the plan. It says that the plan's coordinator is certainly gone.
+const CoordinatorLost = "coordinator lost"
+
 // HelloPrefix starts the line that has a [Hello] in JSON.
 const HelloPrefix = "benchfs-agent: "
 

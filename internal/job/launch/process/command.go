@@ -19,6 +19,10 @@ const (
 	ExitSignalBase    = 128
 )
 
+// ExitInterrupted is the exit status of a job that was stopped or has lost a node, and should be run again. It is
+// EX_TEMPFAIL of sysexits.h.
+const ExitInterrupted = 75
+
 // ExitPollInterval is the time between checks for the exit of processes that are not children of this one. It is
 // shorter than timing.PollInterval because such waits are brief, and delay the end of the job.
 const ExitPollInterval = 10 * time.Millisecond

@@ -19,6 +19,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/internal/job/launch/control"
@@ -158,7 +159,9 @@ func (c *Config) follow(ctx context.Context, r *rendezvous, a *participant) (int
 		a.status.Exit = &outcome{code, err.Error()}
 	}
 	rank0, first, err := c.join(ctx, r, a)
-	if err != nil {
+	if err != nil && ctx.Err() != nil {
+		return process.ExitInterrupted, err
+	} else if err != nil {
 		return 1, err
 	}
 	defer rank0.HTTP.CloseIdleConnections()
@@ -173,10 +176,18 @@ func (c *Config) follow(ctx context.Context, r *rendezvous, a *participant) (int
 		w.AwaitLoss(contact, c.Outage)
 		lose()
 	})
+	responses := make(chan struct{}, 1)
+	admitted := a.status
+	watching.Go(func() {
+		r.awaitReplacement(contact, admitted, responses)
+		lose()
+	})
+
 	result := a.participate(contact, func(ctx context.Context, s instanceStatus) (orders, error) {
 		o, err := methodPoll.Post(ctx, rank0, s)
 		if err == nil {
 			w.NotePing()
+			periodic.Wake(responses)
 		} else if errors.As(err, new(control.RefusedError)) {
 			lose()
 		}
@@ -186,6 +197,23 @@ func (c *Config) follow(ctx context.Context, r *rendezvous, a *participant) (int
 		return result.Code, errors.New("the job has failed: " + result.Reason)
 	}
 	return 0, nil
+}
+
+// awaitReplacement returns when ctx has ended, or the rendezvous leads to another rank 0 than the one that has admitted
+// this instance. It looks only while no responses of that one arrive. A scheduler that has started rank 0 again knows
+// that the silent one is gone, and the new one is waiting for this node.
+func (r *rendezvous) awaitReplacement(ctx context.Context, admitted instanceStatus, responses <-chan struct{}) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-responses:
+		case <-time.After(control.PingTimeout):
+			if _, _, err := r.knock(ctx, admitted); errors.As(err, new(control.RefusedError)) {
+				return
+			}
+		}
+	}
 }
 
 // join waits until rank 0 has admitted this instance. It may start minutes later, and its name may resolve later still.

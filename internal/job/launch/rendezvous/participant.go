@@ -72,10 +72,12 @@ func (a *participant) poll(contact context.Context, exchange exchangeFunc, seen 
 	return o, err
 }
 
+var errRank0Lost = errors.New("rank 0 was killed, or is unreachable")
+
 // participate returns the job's outcome, once the command and the agents have ended. contact ends when rank 0 is gone.
 func (a *participant) participate(contact context.Context, exchange exchangeFunc) outcome {
 	var tasks sync.WaitGroup
-	ctx, release := context.WithCancel(context.Background())
+	ctx, release := context.WithCancelCause(context.Background())
 	tasks.Go(func() { a.superviseCommand(ctx) })
 	terminate := sync.OnceFunc(func() { close(a.terminate) })
 
@@ -112,12 +114,14 @@ func (a *participant) participate(contact context.Context, exchange exchangeFunc
 
 	// A container or a Slurm task ends with this process. So it must outlast the agent, which may have to stage out.
 	terminate()
-	release()
-	tasks.Wait()
 	if last.Outcome != nil {
+		release(nil)
+		tasks.Wait()
 		return *last.Outcome
 	}
-	result := outcome{Code: 1, Reason: "rank 0 was killed, or is unreachable"}
+	release(errRank0Lost)
+	tasks.Wait()
+	result := outcome{Code: process.ExitInterrupted, Reason: errRank0Lost.Error()}
 	if _, err := os.Stat(nodeDir); err == nil && last.Run != nil {
 		result.Reason += "\nIf stage-out has not finished, " + last.Run.Salvage
 	}
@@ -137,7 +141,13 @@ func (a *participant) runAgent(ctx context.Context, number int, p control.Plan) 
 		return
 	}
 	defer l.Close(spawn.LauncherTimeout)
-	unregister := context.AfterFunc(ctx, l.Release)
+	unregister := context.AfterFunc(ctx, func() {
+		// The agent does not look at the rendezvous, and would wait for a replaced rank 0 until the outage timeout.
+		if context.Cause(ctx) == errRank0Lost {
+			l.ReportLostCoordinator()
+		}
+		l.Release()
+	})
 	defer unregister()
 
 	// An agent that takes over the job prints its messages there.

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 	"strconv"
+	"time"
 
 	"github.com/dustin/go-humanize/english"
 
@@ -83,7 +84,8 @@ type seat struct {
 	status instanceStatus
 	orders orders
 	ip     string
-	gone   bool // it has died, left, or been unreachable for the outage timeout
+	heard  time.Time // when its last request has arrived
+	gone   bool      // it has died, left, been replaced, or been unreachable for the outage timeout
 }
 
 // participantList decides which instances belong to a job, and how the job ends. It has no lock, no clock and no I/O.
@@ -92,14 +94,20 @@ type participantList struct {
 	missing int
 	arrived map[string]bool // the IDs of all instances, including the refused
 
+	// candidates has the time of the first request of each instance that has found its rank taken, by ID.
+	candidates map[string]time.Time
+
 	cause  error   // the first reason to end the job early
 	code   int     // the exit status of the first failure
 	faults []error // the failures that no command has reported
+
+	hasLostInstance bool
 }
 
 func newParticipantList(own instanceStatus) participantList {
 	a := own.Arrival
 	r := participantList{seats: make([]*seat, a.Count), missing: a.Count - 1, arrived: map[string]bool{a.ID: true}}
+	r.candidates = map[string]time.Time{}
 	r.seats[0] = &seat{status: instanceStatus{Arrival: a}}
 	r.record(r.seats[0], own)
 	return r
@@ -113,10 +121,13 @@ func (r *participantList) find(a arrival) *seat {
 	return r.seats[a.Rank]
 }
 
-// admit gives a new instance its seat.
-func (r *participantList) admit(a arrival) (*seat, error) {
+// admit gives a new instance its seat. It returns neither that nor an error if the instance is to try again.
+func (r *participantList) admit(a arrival, now time.Time) (*seat, error) {
 	if own := r.seats[0].status.Arrival; a.Version == own.Version && a.Launch != own.Launch {
 		return nil, fmt.Errorf("%s belongs to another job; give each job its own --rendezvous", own)
+	}
+	if r.mayBeReplacement(a, now) {
+		return nil, nil
 	}
 	r.arrived[a.ID] = true
 	if err := r.check(a); err != nil {
@@ -130,6 +141,35 @@ func (r *participantList) admit(a arrival) (*seat, error) {
 	r.seats[a.Rank] = &seat{status: instanceStatus{Arrival: a}}
 	r.missing--
 	return r.seats[a.Rank], nil
+}
+
+// mayBeReplacement reports whether a has a rank that is taken, by an instance that may have vanished. A scheduler that
+// starts a rank again knows more than we do, so the job then ends instead of waiting for the outage timeout. The new
+// instance keeps trying, and so joins the next job.
+func (r *participantList) mayBeReplacement(a arrival, now time.Time) bool {
+	own := r.seats[0].status.Arrival
+	if a.Version != own.Version || a.Count != own.Count || a.Rank < 1 || a.Rank >= own.Count || r.seats[a.Rank] == nil {
+		return false
+	}
+	old := r.seats[a.Rank]
+	if old.gone || r.cause != nil && r.missing == 0 {
+		return true // this job is ending anyway
+	}
+
+	// An instance that is alive polls every second. So any request since the new one has come proves that the rank was
+	// started twice. Silence from before does not count, since this process may itself have been suspended.
+	since, isKnown := r.candidates[a.ID]
+	if !isKnown {
+		since = now
+		r.candidates[a.ID] = now
+	}
+	if old.heard.After(since) {
+		return false
+	}
+	if now.Sub(since) > control.LostAfter {
+		r.lose(old, "does not answer, and has been replaced by "+a.String())
+	}
+	return true
 }
 
 func (r *participantList) check(a arrival) error {
@@ -166,6 +206,9 @@ func (r *participantList) check(a arrival) error {
 // commandError is the failure of an instance's command, as a reason to end the job.
 type commandError struct{ error }
 
+// terminationError is a signal that an instance has received, as such a reason.
+type terminationError struct{ error }
+
 // record takes an instance's status, and reports whether it is news. A request that was given up can overtake a later
 // one.
 func (r *participantList) record(s *seat, status instanceStatus) bool {
@@ -175,7 +218,7 @@ func (r *participantList) record(s *seat, status instanceStatus) bool {
 	s.status = status
 	s.gone = s.gone || status.Leaving
 	if status.Terminated {
-		r.end(fmt.Errorf("%s was told to terminate", status.Arrival))
+		r.end(terminationError{fmt.Errorf("%s was told to terminate", status.Arrival)})
 	}
 	if exit := status.Exit; exit != nil && exit.Code != 0 {
 		r.code = cmp.Or(r.code, exit.Code)
@@ -188,6 +231,7 @@ func (r *participantList) record(s *seat, status instanceStatus) bool {
 func (r *participantList) lose(s *seat, reason string) {
 	if !s.gone {
 		s.gone = true
+		r.hasLostInstance = true
 		r.fail(fmt.Errorf("%s %s", s.status.Arrival, reason))
 	}
 }

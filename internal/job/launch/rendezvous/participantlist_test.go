@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/job/launch/control"
 )
@@ -46,7 +47,7 @@ func TestParticipantListAdmitsInAnyOrder(t *testing.T) {
 		for i, rank := range order {
 			if rank != 0 {
 				a := newStatus(rank, count).Arrival
-				if s, err := r.admit(a); err != nil || r.find(a) != s {
+				if s, err := r.admit(a, time.Time{}); err != nil || r.find(a) != s {
 					t.Fatalf("seed %d: rank %d is not seated: %v", seed, rank, err)
 				}
 				continue
@@ -54,7 +55,11 @@ func TestParticipantListAdmitsInAnyOrder(t *testing.T) {
 			a := newStatus(imitated, count).Arrival
 			a.ID = "misfit"
 			misfit.spoil(&a)
-			_, err := r.admit(a)
+			s, err := r.admit(a, time.Time{})
+			if s == nil && err == nil { // its rank is taken, by an instance that now shows that it is alive
+				r.seats[a.Rank].heard = time.Time{}.Add(time.Second)
+				_, err = r.admit(a, time.Time{}.Add(time.Second))
+			}
 			if err == nil || r.find(a) != nil {
 				t.Fatalf("seed %d: %+v is seated", seed, a)
 			}
@@ -79,7 +84,7 @@ func TestParticipantListKeepsFirstFailure(t *testing.T) {
 		for rank := range count {
 			running := newStatus(rank, count)
 			if rank > 0 {
-				_, err := r.admit(running.Arrival)
+				_, err := r.admit(running.Arrival, time.Time{})
 				must(t, err)
 			}
 			exited := running
@@ -107,7 +112,7 @@ func TestParticipantListKeepsFirstFailure(t *testing.T) {
 
 func TestParticipantListNamesMissingRanks(t *testing.T) {
 	r := newParticipantList(newStatus(0, 8))
-	_, err := r.admit(newStatus(2, 8).Arrival)
+	_, err := r.admit(newStatus(2, 8).Arrival, time.Time{})
 	must(t, err)
 	if got := r.describeMissing(); got != "ranks 1 and 3-7" {
 		t.Errorf("got %q", got)
@@ -122,12 +127,36 @@ func TestRendezvousServerKeepsJobsApart(t *testing.T) {
 	_, err := m.receive(t.Context(), survivor)
 	wantError(t, err, "another job")
 
-	_, err = m.participants.admit(newStatus(1, 2).Arrival)
+	_, err = m.participants.admit(newStatus(1, 2).Arrival, time.Time{})
 	must(t, err, m.participants.cause)
 	m.outcome = &outcome{}
 	next := newStatus(1, 2)
 	next.Arrival.ID = "next"
 	if s, err := m.receive(t.Context(), next); s != nil || err != nil {
 		t.Errorf("got %v, %v; want the instance to try again", s, err)
+	}
+}
+
+func TestReplacementEndsTheJobOnlyIfItsRankIsSilent(t *testing.T) {
+	for _, isAlive := range []bool{true, false} {
+		r := newParticipantList(newStatus(0, 2))
+		start := time.Now()
+		old, err := r.admit(newStatus(1, 2).Arrival, start.Add(-time.Hour))
+		must(t, err)
+		next := newStatus(1, 2).Arrival
+		next.ID = "next"
+
+		// The silence so far may have been our own suspension.
+		if s, err := r.admit(next, start); s != nil || err != nil || r.cause != nil {
+			t.Fatalf("the first attempt gives %v, %v, and the job's end is %v", s, err, r.cause)
+		}
+		if isAlive {
+			old.heard = start.Add(time.Second)
+		}
+
+		s, err := r.admit(next, start.Add(time.Minute))
+		if s != nil || (err != nil) != isAlive || r.hasLostInstance == isAlive || (r.cause == nil) != isAlive {
+			t.Errorf("alive: %t: got %v, %v, and the job's end is %v", isAlive, s, err, r.cause)
+		}
 	}
 }

@@ -86,6 +86,11 @@ func findRank(f RankFlags, getenv func(string) string, hasTerminal bool) (*Rank,
 	if count == "" && (source.generic || source.rank == "") {
 		count = getenv("WORLD_SIZE")
 	}
+
+	// torchrun takes MIN:MAX, which is a fixed number if both are equal.
+	if least, most, _ := strings.Cut(count, ":"); least == most {
+		count = least
+	}
 	master := getFirst(getenv, "PET_MASTER_ADDR", "MASTER_ADDR")
 
 	// A rank alone may number independent jobs, and --nodes alone means nodes on this machine. But if the launcher and

@@ -36,6 +36,7 @@ func TestFindRank(t *testing.T) {
 		{"srun", step, RankFlags{}, "1 of 3 at cn2:"},
 		{"a salvage run under srun", step, RankFlags{Nodes: 3}, "1 of 3 at cn2:"},
 		{"mpirun over srun", step + mpi, RankFlags{}, "2 of 4 at cn1:"},
+		{"a range of one size", pod + "PET_NNODES=3:3 PET_MASTER_ADDR=m", RankFlags{}, "2 of 3 at m:"},
 		{"MPICH", "PMI_RANK=1 PMI_SIZE=2", RankFlags{Rendezvous: "/d"}, "1 of 2 at /d"},
 		{"PMIx", "PMIX_RANK=1", RankFlags{Nodes: 2, Rendezvous: "h:1"}, "1 of 2 at h:1"},
 		{"Flux", step + "FLUX_TASK_RANK=0 FLUX_JOB_SIZE=2", RankFlags{Rendezvous: "/d"}, "0 of 2 at /d"},

@@ -19,6 +19,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/internal/job/launch/process"
 	"github.com/benchfs/benchfs/internal/job/launch/spawn"
 )
 
@@ -175,12 +176,13 @@ func (m *Server) receive(ctx context.Context, status instanceStatus) (_ *seat, e
 			return nil, nil
 		}
 		defer m.notifyLocked()
-		s, err = m.participants.admit(status.Arrival)
-		if err != nil {
+		s, err = m.participants.admit(status.Arrival, time.Now())
+		if s == nil {
 			return nil, err
 		}
 		m.welcomeLocked(ctx, s, status.LivenessPort)
 	}
+	s.heard = time.Now()
 	if w := m.watches[s]; w != nil {
 		w.NotePing()
 	}
@@ -350,6 +352,11 @@ func (m *Server) HasFailedCommand() bool {
 	return errors.As(context.Cause(m.ending), new(commandError))
 }
 
+// HasLostInstance reports whether an instance was killed or replaced, or has been unreachable for too long.
+func (m *Server) HasLostInstance() bool {
+	return m.holds(func() bool { return m.participants.hasLostInstance })
+}
+
 // ListLeftovers describes what remains of the commands' process groups.
 func (m *Server) ListLeftovers() (names []string) {
 	m.mu.Lock()
@@ -369,10 +376,18 @@ func (m *Server) ListLeftovers() (names []string) {
 func (m *Server) conclude(code int, err error) (int, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.participants.cause != nil && m.participants.seats[0].orders.Run == nil && errors.Is(err, context.Canceled) {
-		err = m.participants.cause
+	r := &m.participants
+	hasRun := r.seats[0].orders.Run != nil
+	if r.cause != nil && !hasRun && errors.Is(err, context.Canceled) {
+		err = r.cause
 	}
-	return cmp.Or(code, m.participants.code), m.participants.addFaults(err)
+
+	// The coordinator has not seen why its start was canceled, nor an instance that was lost during its cleanup.
+	isEvicted := !hasRun && errors.As(r.cause, new(terminationError))
+	if code == 0 && (isEvicted || r.hasLostInstance) {
+		code = process.ExitInterrupted
+	}
+	return cmp.Or(code, r.code), r.addFaults(err)
 }
 
 // dismiss gives the instances the job's outcome, and waits until they have it. ctx ends with a termination signal.

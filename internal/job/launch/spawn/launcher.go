@@ -114,6 +114,11 @@ const LauncherTimeout = 5 * time.Second
 // to see the end of its input and release its directory.
 const QuitTimeout = time.Second
 
+// ReportLostCoordinator tells the agent not to wait for the coordinator that has sent its plan.
+func (l *Launcher) ReportLostCoordinator() {
+	_, _ = fmt.Fprintln(l.child.Stdin, control.CoordinatorLost) // the agent may have exited
+}
+
 // Release ends the launcher's input. An agent that has never had a coordinator then exits.
 func (l *Launcher) Release() { _ = l.child.Stdin.Close() }
 

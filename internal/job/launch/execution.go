@@ -1,0 +1,217 @@
+package launch
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/job/jobreport"
+	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/internal/job/launch/process"
+	"github.com/benchfs/benchfs/internal/job/launch/rendezvous"
+)
+
+// execution takes a job whose cluster is ready to its end. It passes the events to the job's [lifecycle], and carries
+// out the actions.
+type execution struct {
+	job        *Job
+	outputs    *outputs
+	background *background
+	salvage    control.SalvageAdvice
+
+	endWait context.CancelFunc // for the processes that the command has left
+	abort   context.CancelFunc
+
+	// mu guards life. It is held during the actions too, so that no caller goes on before they are complete. The
+	// command must not be signaled before the drain keeps what it replaces, for example.
+	mu   sync.Mutex
+	life lifecycle
+}
+
+// run runs the command and finishes the job. signals are those that are meant for the command.
+func (e *execution) run(signals <-chan os.Signal) (status int, _ error) {
+	j := e.job
+	g := e.outputs.g
+	finishing, abort := context.WithCancel(context.Background())
+	defer abort()
+	waiting, endWait := context.WithCancel(finishing)
+	defer endWait()
+	e.abort = abort
+	e.endWait = endWait
+
+	// However the command ends, even if it cannot be started, the steps after it still run. A failed job's
+	// checkpoints and logs are results too, and the nodes must be cleaned up.
+	e.update((*lifecycle).startCommand)
+	record := jobreport.Job{Command: j.Command, Start: time.Now()}
+	var grace time.Duration
+	var leftovers process.Group
+	var commandErr error
+	switch m := j.instances; {
+	case len(j.Command) == 0:
+	case m != nil:
+		order := rendezvous.RunOrder{Env: j.listVariables(g), Salvage: e.salvage.Repeat}
+		record.ExitCode, grace = m.RunCommands(g.mounts, g.isWhole, order, signals, e.stop)
+		leftovers.ListRemote = m.ListLeftovers
+	default:
+		cmd := j.newCommand(j.listVariables(g))
+		record.ExitCode, grace, commandErr = process.RunCommand(cmd, signals, j.Grace, e.stop)
+		leftovers = j.findGroup(cmd)
+	}
+	record.End = time.Now()
+
+	var patience time.Duration
+	e.apply(func(l *lifecycle) (a actions) {
+		a, patience = l.endCommand(record.ExitCode, grace)
+		return a
+	})
+	e.outputs.hurry(false)
+
+	// Nothing else reads the signals now, and another instance may yet get one.
+	go e.watchSignals(finishing, signals)
+	if j.instances != nil {
+		unregister := context.AfterFunc(j.instances.Ending(), e.stop)
+		defer unregister()
+	}
+
+	// The background work ends after this wait, so that the drain keeps saving what the leftovers write.
+	s := newFinalizer(g, j.StageOut)
+	s.command = leftovers
+	s.awaitWriters(waiting, patience)
+	e.update((*lifecycle).beginSaving)
+	e.background.finish(finishing, &record)
+
+	happened, finishErr := e.finish(finishing, s, record)
+	err := errors.Join(commandErr, finishErr)
+	happened.failed = err != nil
+	e.update(func(l *lifecycle) { status = l.end(happened) })
+
+	// Otherwise a user would see a failure without any error.
+	if status == process.ExitInterrupted && record.ExitCode != status {
+		g.log.Printf("the job was interrupted, so its exit status is %d; run it again to continue", status)
+	}
+	return status, err
+}
+
+// update is apply for an event without actions.
+func (e *execution) update(event func(*lifecycle)) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	event(&e.life)
+}
+
+// apply runs an event of the lifecycle, and performs the resulting actions.
+func (e *execution) apply(event func(*lifecycle) actions) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	a := event(&e.life)
+	if a&keepReplaced != 0 {
+		e.outputs.hurry(true)
+	}
+	if a&beginGrace != 0 {
+		e.beginGrace()
+	}
+	if a&offerAbort != 0 {
+		e.outputs.g.log.Print("finishing the job; interrupt again to abort stage-out and keep the data")
+	}
+	if a&abort != 0 {
+		e.abort()
+	}
+}
+
+// stop is called when the job is told to end, during the command or after it.
+func (e *execution) stop() {
+	// A line that is written for several nodes has the same statuses on one, hence the test of Rank.
+	reason := bySignal
+	if m := e.job.instances; m != nil && m.HasFailedCommand() {
+		reason = byFailedCommand
+	} else if e.job.Rank != nil {
+		reason = byEviction
+	}
+	e.apply(func(l *lifecycle) actions { return l.stop(reason) })
+}
+
+// beginGrace cuts the wait for leftover processes down to the grace period, hurries the drain, and prints the way to
+// salvage while that is still possible.
+func (e *execution) beginGrace() {
+	o := e.outputs
+	time.AfterFunc(e.job.Grace, e.endWait)
+	o.terminated.Store(true)
+	if d := e.background.drainer; d != nil {
+		d.Hurry()
+	}
+
+	// A job that has lost its destination has no stage-out, and ends with other advice.
+	if len(o.specs) > 0 && o.owned.Err() == nil {
+		o.g.log.Printf("terminating. If stage-out does not finish, %s", e.salvage.Repeat)
+	}
+}
+
+func (e *execution) isInterrupted() (yes bool) {
+	e.update(func(l *lifecycle) { yes = l.isInterrupted() })
+	return yes
+}
+
+// watchSignals handles the signals that arrive after the command has exited, until ctx ends.
+func (e *execution) watchSignals(ctx context.Context, signals <-chan os.Signal) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case s := <-signals:
+			if s == syscall.SIGINT {
+				e.apply((*lifecycle).interrupt)
+			} else if process.IsStopSignal(s) {
+				e.stop()
+			}
+		}
+	}
+}
+
+// finish stages out, reports and stops the cluster. Stage-out precedes the report because time may be short.
+func (e *execution) finish(ctx context.Context, s *finalizer, record jobreport.Job) (i incidents, err error) {
+	j := e.job
+	o := e.outputs
+	g := o.g
+	profiles, salvageable, stageErr := s.saveResults(ctx, o)
+	i.lostNode = s.hasLostNode() || j.instances != nil && j.instances.HasLostInstance()
+	i.lostDestination = o.isSuperseded()
+	o.close(salvageable)
+	record.Profiles = profiles
+	if d := record.Drain; d != nil {
+		d.CopiedAfterBytes = o.engine.Copied() - d.CopiedBytes
+	}
+	if j.Report != "" {
+		if reportErr := j.writeReport(ctx, o, record); reportErr != nil {
+			err = errors.Join(err, fmt.Errorf("write report %s: %v", j.Report, reportErr))
+		}
+	}
+
+	// Leftover processes must be dead before the unmount, or they would write to the directory underneath.
+	s.command.Kill()
+	if len(j.StageOut) > 0 && !salvageable {
+		g.preventTakeover(ctx, j.Outage)
+	}
+
+	// The hints need the cluster, but are printed last, where the user will look.
+	// A command that was interrupted may not have reached its data yet.
+	var hints []string
+	mayHaveLostResults := stageErr != nil && record.ExitCode == 0
+	if !mayHaveLostResults && !e.isInterrupted() {
+		hints = j.listHints(ctx, o, record)
+	}
+
+	// The data stays if another attempt could save more, and after a salvage run that was not asked to save anything.
+	onlyInspects := j.Salvage != "" && len(j.StageOut) == 0
+	err = errors.Join(err, g.stop(salvageable || onlyInspects))
+	if salvageable {
+		stageErr = describeIncomplete(stageErr, e.salvage)
+	}
+	for _, line := range hints {
+		g.log.Print("hint: ", line)
+	}
+	return i, errors.Join(err, stageErr)
+}

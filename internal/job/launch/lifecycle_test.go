@@ -1,0 +1,110 @@
+package launch
+
+import (
+	"testing"
+	"time"
+
+	"pgregory.net/rapid"
+
+	"github.com/benchfs/benchfs/internal/job/launch/process"
+)
+
+func TestExitStatus(t *testing.T) {
+	const again = process.ExitInterrupted
+	for _, tt := range []struct {
+		name          string
+		during, after stopReason // the command
+		code          int
+		incidents     incidents
+		want          int
+	}{
+		{"success", notStopped, notStopped, 0, incidents{}, 0},
+		{"failed command", notStopped, notStopped, 7, incidents{failed: true}, 7},
+		{"failed stage-out", notStopped, notStopped, 0, incidents{failed: true}, 1},
+		{"saves on SIGTERM", bySignal, notStopped, 0, incidents{}, again},
+		{"dies of SIGTERM", bySignal, notStopped, 143, incidents{}, 143},
+		{"SIGTERM during stage-out", notStopped, bySignal, 0, incidents{}, 0},
+		{"evicted instance", byEviction, notStopped, 143, incidents{}, again},
+		{"evicted after a failure", byFailedCommand, byEviction, 7, incidents{}, 7},
+		{"fails because of a lost node", byFailedCommand, notStopped, 1, incidents{lostNode: true}, again},
+		{"misses a lost node", notStopped, notStopped, 0, incidents{lostNode: true}, again},
+		{"superseded", bySignal, notStopped, 0, incidents{lostDestination: true, lostNode: true}, 1},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			l := lifecycle{hasCommand: true}
+			l.startCommand()
+			if tt.during != notStopped {
+				l.stop(tt.during)
+			}
+			l.endCommand(tt.code, 0)
+			l.beginSaving()
+			if tt.after != notStopped {
+				l.stop(tt.after)
+			}
+			if got := l.end(tt.incidents); got != tt.want {
+				t.Errorf("status %d, want %d", got, tt.want)
+			}
+		})
+	}
+}
+
+// Signals and faults arrive in any number, in any phase.
+func TestLifecycleUnderAnyEvents(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		l := lifecycle{hasCommand: true, linger: time.Minute}
+		var done actions
+		stops := 0
+		interrupts := 0
+		perform := func(a actions) {
+			if done&a&beginGrace != 0 {
+				t.Fatal("the grace period has begun twice")
+			}
+			done |= a
+		}
+		disturb := func(reasons ...stopReason) {
+			for range rapid.IntRange(0, 3).Draw(t, "events") {
+				if l.phase != running && rapid.Bool().Draw(t, "interrupt") {
+					interrupts++
+					perform(l.interrupt())
+				} else {
+					stops++
+					perform(l.stop(rapid.SampledFrom(reasons).Draw(t, "reason")))
+				}
+			}
+		}
+
+		l.startCommand()
+		code := rapid.SampledFrom([]int{0, 0, 1, 143}).Draw(t, "code")
+		if code == 0 {
+			disturb(bySignal, byEviction)
+		} else {
+			disturb(bySignal, byEviction, byFailedCommand)
+		}
+		wasStopped := stops > 0
+		a, _ := l.endCommand(code, 0)
+		perform(a)
+		if keeps := done&keepReplaced != 0; keeps != (wasStopped || code != 0) {
+			t.Fatalf("keeps old versions: %t", keeps)
+		}
+
+		disturb(bySignal, byEviction)
+		l.beginSaving()
+		disturb(bySignal, byEviction)
+		if (done&abort != 0) != (interrupts > 1) || (done&beginGrace != 0) != (stops > 0) {
+			t.Fatalf("actions %b after %d interrupts and %d stops", done, interrupts, stops)
+		}
+
+		i := incidents{
+			lostNode:        rapid.Bool().Draw(t, "lost node"),
+			lostDestination: rapid.Bool().Draw(t, "lost destination"),
+			failed:          rapid.Bool().Draw(t, "failed"),
+		}
+		isFlawless := !wasStopped && code == 0 && i == incidents{}
+		if status := l.end(i); (status == 0) != isFlawless {
+			t.Fatalf("status %d", status)
+		}
+		if a := l.stop(bySignal); a != 0 {
+			t.Fatalf("actions %b after the end", a)
+		}
+	})
+}
