@@ -26,7 +26,7 @@ type execution struct {
 	endWait context.CancelFunc // for the processes that the command has left
 	abort   context.CancelFunc
 
-	// mu guards life. It is held during the actions too, so that no caller goes on before they are complete. The
+	// mu guards life. It is held during the actions too, so that no caller returns before they are complete. The
 	// command must not be signaled before the drain keeps what it replaces, for example.
 	mu   sync.Mutex
 	life lifecycle

@@ -587,13 +587,18 @@ func closeInherited() {
 
 // followCoordinators returns when the coordinator is gone, and so are its replacements if any are needed.
 func (a *agent) followCoordinators(ctx, orphaned context.Context) {
-	// orphaned says nothing about the replacements, so it cuts only the first wait short.
-	first, cancel := context.WithCancel(ctx)
+	first := a.getState().Coordinator.ID
+	untilOrphaned, cancel := context.WithCancel(ctx)
 	defer cancel()
 	context.AfterFunc(orphaned, cancel)
-	watching := first
 
-	for tried := false; ; watching = ctx {
+	for tried := false; ; {
+		// orphaned says nothing about the replacements. But it must hold for more than the first round, since a ping
+		// from before the loss may still be pending, and lead back here.
+		watching := ctx
+		if a.getState().Coordinator.ID == first {
+			watching = untilOrphaned
+		}
 		a.coordinator.AwaitLoss(watching, a.plan.Outage)
 
 		// Unless the agent is armed, there are no results to save, and it can clean up at once.
