@@ -2,7 +2,6 @@ package control
 
 import (
 	"errors"
-	"os"
 	"strings"
 	"testing"
 )
@@ -19,9 +18,4 @@ func wantError(t *testing.T, err error, text string) {
 	if err == nil || !strings.Contains(err.Error(), text) {
 		t.Errorf("error = %v, want %q", err, text)
 	}
-}
-
-func exists(name string) bool {
-	_, err := os.Lstat(name)
-	return err == nil
 }
