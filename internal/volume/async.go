@@ -158,7 +158,7 @@ func (v *Volume) applyAsync(ctx context.Context, by Caller, cmd command.Command)
 
 // dirsPerTree is how many directories takeOver may request for each tree. Beyond that, a removal has to prove itself by
 // further calls of rmdir.
-const dirsPerTree = 8
+const dirsPerTree = 32
 
 // takeOver gets the delegations and listings of some trees that are about to be removed, with two requests per level.
 // Errors are left to the calls that follow.

@@ -383,7 +383,13 @@ func (c *change) revokeEntry(m *state.Modification) {
 	}
 	d := n.directory()
 	struck := false
-	d.recordChange(c.author, c.now)
+
+	// A change under an exclusive delegation is no sign of contention. Before another session can get the directory,
+	// the holder must return it, and if the holder then continues, those changes count. Otherwise a tree that one host
+	// has just finished would be refused to the next.
+	if m.Holder == 0 || m.Holder != c.author {
+		d.recordChange(c.author, c.now)
+	}
 	for i := 0; n.readers > 0 && i < len(n.holdings); i++ {
 		h := n.holdings[i]
 		if !c.affects(h, wire.CapRead) {

@@ -199,6 +199,20 @@ func TestClearDirectory(t *testing.T) {
 	}
 }
 
+// A tree that one host has just built must pass to the next at once.
+func TestChangesUnderDelegationAreNoContention(t *testing.T) {
+	f := newFixture(t)
+	f.change(state.Modification{Ino: dir, Holder: author, Returned: true})
+	f.change(state.Modification{Ino: dir, Dir: true, Name: "queued", Holder: author})
+	if _, ok := f.ClearDirectory(reader, dir, f.now); !ok {
+		t.Error("refused after a change under a delegation")
+	}
+	f.change(state.Modification{Ino: dir, Dir: true, Name: "synchronous"})
+	if _, ok := f.ClearDirectory(reader, dir, f.now); ok {
+		t.Error("not refused, although the former holder keeps changing the directory")
+	}
+}
+
 func TestOpens(t *testing.T) {
 	f := newFixture(t)
 	if f.Open(reader, 1, file, false, f.now) {

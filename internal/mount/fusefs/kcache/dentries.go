@@ -195,10 +195,13 @@ func (d *Dentries) AwaitFinalExpiry(dir uint64) {
 			d.wakeUps.finish(tid, d.conn.now())
 		}
 	}
+	hasThreads := len(d.wakeUps.listThreads(dir)) > 0
 	d.mu.Unlock()
 
 	// Busy threads prove during this wait that they have woken up, which shortens the next.
-	d.AwaitExpiry(dir)
+	if hasThreads {
+		d.AwaitExpiry(dir)
+	}
 	d.mu.Lock()
 	latest := d.wakeUps.findLatest(dir)
 	d.mu.Unlock()

@@ -82,10 +82,10 @@ func TestFinalExpiryAllowsForLateWakeUps(t *testing.T) {
 		first, second uint32 // the threads that look up a name in the directory, and then in another
 		pause, want   time.Duration
 	}{
-		"prompt thread":  {1, 1, 0, dentryTimeout + wakeUpSlack},
+		"prompt thread":  {1, 1, 0, dentryTimeout + maxJiffy},
 		"late thread":    {1, 1, expirySlack / 2, longest - expirySlack/2},
 		"silent thread":  {1, 2, 0, longest},
-		"exited thread":  {exited, 2, 0, dentryTimeout + wakeUpSlack},
+		"exited thread":  {exited, 2, 0, dentryTimeout + maxJiffy},
 		"hidden threads": {unknownThread, unknownThread, 0, longest},
 	} {
 		withFile(t, "", func(t *testing.T, f *fixture) {
