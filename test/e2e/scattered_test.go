@@ -69,7 +69,13 @@ func TestScatteredPagesAreWrittenInBatches(t *testing.T) {
 func TestBlockSizeSuitsReadersAndWriters(t *testing.T) {
 	NeedMount(t)
 	t.Parallel()
-	got := sh(t, Up(t, 1).Mount(), ": >f; stat -c %o f; echo data >>f; stat -c '%o %s' f; stat -c %o .")
+	c := Up(t, 1)
+	mustSucceed(t, c.Client().WriteFile("/closed", []byte("data"), 0o644))
+	dir := c.Mount()
+	waitFor(t, "the block size of a closed file", func() bool {
+		return strings.TrimSpace(sh(t, dir, "stat -c %o closed")) == "32768"
+	})
+	got := sh(t, dir, "exec 3>f; stat -c %o f; echo data >&3; stat -c '%o %s' f; stat -c %o .")
 	if want := "1048576\n65536 5\n32768"; strings.TrimSpace(got) != want {
 		t.Errorf("stat prints %q, want %q", got, want)
 	}

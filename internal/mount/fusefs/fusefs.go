@@ -245,10 +245,15 @@ func fillAttr(out *fuse.Attr, a *posix.Attr) {
 	}
 }
 
-// readBlockBytes is a compromise. A program that seeks reads this much for each record, and one that scans an uncached
-// file sends a request for each block. With 16 KiB, real.records_seek moved a third of the bytes but was no faster, and
-// records of 21 KiB took almost twice as long, since Python then reads each with two calls.
-const readBlockBytes = 64 << 10
+// A program that seeks reads a whole block for each record, and a larger record takes Python two calls.
+const (
+	// With 64 KiB, real.records_seek takes a seventh longer. With 16 KiB, it is no faster, and records of 21 KiB take
+	// almost twice as long.
+	readBlockBytes = 32 << 10
+
+	// A file with a writer bypasses the page cache and its readahead, so a scan sends a request for each block.
+	uncachedBlockBytes = 64 << 10
+)
 
 // dirBlockBytes is the smallest buffer that glibc's opendir uses. It takes a larger one if st_blksize says so, and
 // recent kernels allocate as much again for each getdents. At 1 MiB, those allocations were half of the CPU time of rm
@@ -259,6 +264,9 @@ const dirBlockBytes = 32 << 10
 func chooseBlockSize(a *posix.Attr) uint32 {
 	if a.Mode.IsDir() {
 		return dirBlockBytes
+	}
+	if a.Mode.IsRegular() && a.Size > 0 && a.Writing {
+		return uncachedBlockBytes
 	}
 	if a.Mode.IsRegular() && a.Size > 0 {
 		return readBlockBytes
