@@ -92,7 +92,7 @@ type Store interface {
 type reserveKey struct{}
 
 // WithReserve returns a context under which a full store accepts writes for as long as its reserve lasts. It
-// is for writes that another replica has applied, and that therefore cannot be refused any more.
+// is for writes that cannot be refused any more: another replica has applied them, or their file has been closed.
 func WithReserve(ctx context.Context) context.Context {
 	return context.WithValue(ctx, reserveKey{}, true)
 }

@@ -29,6 +29,7 @@ type mutation struct {
 // newUpdate returns an unlocked mutation that replaces the sectors [first, end) of a chunk.
 func newUpdate(id chunkmeta.ID, stamp chunkmeta.Stamp, first, end uint32) mutation {
 	r := record{Kind: kindUpdate, ID: id, Version: stamp.Version, History: stamp.History, First: first, End: end}
+	r.Mtime = stamp.Mtime
 	return mutation{record: r}
 }
 
@@ -199,7 +200,9 @@ func (s *Store) commit(mut *mutation, length func(int64) int64) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	mut.Length = length(c.length)
-	mut.Mtime = posix.TimeOf(s.now())
+	if mut.Mtime == 0 {
+		mut.Mtime = posix.TimeOf(s.now())
+	}
 	if c.exists && mut.First == mut.End && mut.Length == c.length { // only the stamp changes
 		mut.Mtime = c.mtime
 	}

@@ -213,6 +213,10 @@ func testAttributes(t *testing.T, h Harness) {
 	if third, err := s.Stat(ctx, c); err != nil || third.Version != 43 || third.Mtime != second.Mtime {
 		t.Errorf("Stat after a truncation to the same length = %+v, %v; want the mtime of %+v", third, err, second)
 	}
+	must(t, s.WriteAt(ctx, c, chunkmeta.Stamp{Version: 44, Mtime: 1234}, fill(1, 1), 0))
+	if dated, err := s.Stat(ctx, c); err != nil || dated.Mtime != 1234 {
+		t.Errorf("Stat after a write with the mtime 1234 = %+v, %v", dated, err)
+	}
 	for _, tt := range []struct {
 		off, n int64
 		want   []chunkmeta.Extent

@@ -12,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/delegation"
 	"github.com/benchfs/benchfs/internal/volume/locks"
 	"github.com/benchfs/benchfs/internal/volume/losses"
@@ -30,9 +31,22 @@ func (v *Volume) EnableWriteBack() { v.buffers.Enabled.Store(true) }
 // both date a write by when it was stored, which would override that mtime.
 func flushForSetMtime(ctx context.Context, t *writeback.Table, cmd command.Command) error {
 	if c, ok := cmd.(*command.SetAttr); ok && c.Mask&(command.SetMtime|command.SetMtimeNow) != 0 {
-		return t.Find(c.At.Dir).FlushInline(ctx)
+		return flushOrGroup(ctx, t.Find(c.At.Dir))
 	}
 	return nil
+}
+
+// flushOrGroup flushes b, which may be nil. If its file is small and the create is still queued, it may leave that
+// to the queue. No other client can tell the difference: the data is stored before the file exists for them, and is
+// dated as if it had been stored now.
+func flushOrGroup(ctx context.Context, b *writeback.Buffer) error {
+	if b == nil {
+		return nil
+	}
+	if k := b.Sink.(*sink); k.by.Load().pending.StoreFirst(b, k.f.File) {
+		return nil
+	}
+	return b.FlushInline(ctx)
 }
 
 // bufferFunc tries to buffer a write under a mutation, and reports whether it has.
@@ -197,11 +211,12 @@ func (h *Handle) NeedsFlush() bool {
 
 // Flush stores the file's buffered writes, if h is writable. It returns an error if any were discarded
 // and [Handle.Sync] has not reported that. If ctx ends first, the flush continues in the background.
+// The data of a file whose create is queued may be stored later, but before that create is committed.
 func (h *Handle) Flush(ctx context.Context) error {
 	if !h.NeedsFlush() {
 		return nil
 	}
-	if err := h.sessions.buffers.Find(h.attr.Ino).FlushInline(ctx); err != nil {
+	if err := flushOrGroup(ctx, h.sessions.buffers.Find(h.attr.Ino)); err != nil {
 		return err
 	}
 	if w := h.binding.Load().w; w.shouldPublish() {
@@ -325,6 +340,8 @@ func (k *sink) Close() {
 
 // batchMutation implements [writeback.Attempt].
 type batchMutation struct{ *mutation }
+
+func (m batchMutation) Unwrap() *chunkio.Mutation { return &m.Mutation }
 
 func (m batchMutation) Record(stored spans.Set) bool {
 	// The lock is held for all ranges, so that a report has all of the batch or none.

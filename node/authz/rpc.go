@@ -33,7 +33,7 @@ var MethodRoles = byName(map[auth.Role]string{
 		chunk.locate attach.locate cluster.inspect
 		cluster.check_rdma meta.observe meta.track_losses meta.readdirs meta.last_change
 		meta.import meta.locksource meta.release meta.redirect meta.list_stubs
-		meta.reclaim_space chunk.reserve chunk.survey`,
+		meta.reclaim_space chunk.reserve chunk.survey chunk.write_many`,
 	auth.Admin: `cluster.administer cluster.raft_status cluster.dump cluster.load cluster.fsck chunk.scrub
 		cluster.drop_caches cluster.ping_peer cluster.revoke cluster.list_revoked cluster.read_audit
 		meta.set_quota meta.list_quotas`,

@@ -137,33 +137,35 @@ func (t *target) readGeneration(ino posix.Ino) (uint64, error) {
 }
 
 // writeChunk handles a client's write at the head of a chain, which stores and replicates it.
-func (s *Server) writeChunk(
-	ctx context.Context, r *wire.WriteChunkRequest, body *bufpool.Buffer,
-) (*wire.MutationReply, *bufpool.Buffer, error) {
+func (s *Server) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body []byte) (*wire.MutationReply, error) {
 	if err := s.authorizeWrite(ctx, &r.ChunkAddr, r.RequestID); err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	t, err := s.enterTarget(ctx, r.Target)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
-	var extents []chunkmeta.Extent
-	if body != nil {
-		extents = r.ListExtents(len(body.B))
+	extents := r.ListExtents(len(body))
+	if len(body) == 0 || extents == nil {
+		return nil, wire.Fail(syscall.EINVAL)
 	}
-	if extents == nil {
-		return nil, nil, wire.Fail(syscall.EINVAL)
+
+	// A restricted client could otherwise use up the space that others rely on, or hide a write behind an old mtime.
+	if (r.UseReserve || r.Mtime != 0) && rpc.PeerOf(ctx).Identity.IsRestricted() {
+		return nil, wire.Fail(syscall.EACCES)
+	}
+	if r.UseReserve {
+		ctx = chunkstore.WithReserve(ctx)
 	}
 
 	// Admission precedes the fence and the chunk's lock, so that no holder of those waits for forwarding memory.
-	release, err := t.AdmitWrite(ctx, &r.ChunkAddr, len(body.B))
+	release, err := t.AdmitWrite(ctx, &r.ChunkAddr, len(body))
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	defer release()
 	if r.Append {
-		reply, err := s.appendChunk(ctx, t, r, body.B)
-		return reply, nil, err
+		return s.appendChunk(ctx, t, r, body)
 	}
 
 	// After a power failure, a lost write into a hole shows as that hole. A lost overwrite leaves plausible old
@@ -173,15 +175,18 @@ func (s *Server) writeChunk(
 	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, r.UnderLock, func() (err error) {
 		hasData := func(e chunkmeta.Extent) bool { return !isSectorHole(ctx, t.Store(), r.Chunk, e.Off, e.Len) }
 		fills = !slices.ContainsFunc(extents, hasData)
-		synced, err = t.Write(ctx, r, body.B)
+		synced, err = t.Write(ctx, r, body)
 		return err
 	})
 
 	// With SeqFloor, nothing was applied: the client has to retry with a higher request number.
 	if err != nil || reply.SeqFloor != 0 {
-		return reply, nil, err
+		return reply, err
 	}
 	reply.Synced = synced
+	if r.StartsFile() {
+		reply.Headroom = t.disk.Headroom()
+	}
 
 	// A copy may also consist of true holes, so it is always verified by its request numbers.
 	if !fills || r.Copied {
@@ -191,8 +196,41 @@ func (s *Server) writeChunk(
 	// A range that was recorded as lost is valid again, but only now that it has new data.
 	for _, e := range extents {
 		if err := s.clearLoss(ctx, t, &r.ChunkAddr, e.Off, e.Len); err != nil {
-			return nil, nil, err
+			return nil, err
 		}
+	}
+	return reply, nil
+}
+
+// writeChunks serves [wire.WriteChunks]. It fails only if the first write does.
+func (s *Server) writeChunks(
+	ctx context.Context, r *wire.WriteChunksRequest, body *bufpool.Buffer,
+) (*wire.WriteChunksReply, *bufpool.Buffer, error) {
+	if body == nil {
+		return nil, nil, wire.Fail(syscall.EINVAL)
+	}
+	left := len(body.B)
+	for _, w := range r.Writes {
+		if w.Target != r.Writes[0].Target || w.Len <= 0 || w.Len > left {
+			return nil, nil, wire.Fail(syscall.EINVAL)
+		}
+		left -= w.Len
+	}
+
+	reply := &wire.WriteChunksReply{}
+	data := body.B
+	for i := range r.Writes {
+		w := &r.Writes[i]
+		result, err := s.writeChunk(ctx, &w.WriteChunkRequest, data[:w.Len:w.Len])
+
+		// As for reads, the client retries the rest one by one, and gets their errors then.
+		if err != nil && i == 0 {
+			return nil, nil, err
+		} else if err != nil || result.SeqFloor != 0 {
+			break
+		}
+		reply.Writes = append(reply.Writes, *result)
+		data = data[w.Len:]
 	}
 	return reply, nil, nil
 }

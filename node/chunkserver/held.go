@@ -214,7 +214,11 @@ const reclaimTimeout = timing.ServerWait
 func (s *Server) writeReclaiming(
 	ctx context.Context, r *wire.WriteChunkRequest, body *bufpool.Buffer,
 ) (*wire.MutationReply, *bufpool.Buffer, error) {
-	reply, _, err := s.writeChunk(ctx, r, body)
+	var data []byte
+	if body != nil {
+		data = body.B
+	}
+	reply, err := s.writeChunk(ctx, r, data)
 	if !errors.Is(err, syscall.ENOSPC) {
 		return reply, nil, err
 	}
@@ -233,5 +237,6 @@ func (s *Server) writeReclaiming(
 	if _, err := rpc.Call(wait, s.cfg.RPC, leader, wire.ReclaimSpace, &wire.Empty{}); err != nil {
 		s.cfg.Log.Debug("cannot have the leader free space; the write may fail", zap.Error(err))
 	}
-	return s.writeChunk(ctx, r, body)
+	reply, err = s.writeChunk(ctx, r, data)
+	return reply, nil, err
 }

@@ -102,6 +102,7 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.HandleBulk(srv, wire.ReadChunks, s.readChunks)
 	rpc.HandleBulk(srv, wire.ReadHeld, s.readHeld)
 	rpc.HandleBulk(srv, wire.WriteChunk, s.writeReclaiming)
+	rpc.HandleBulk(srv, wire.WriteChunks, s.writeChunks)
 	rpc.HandleBulk(srv, wire.Replicate, s.replicate)
 	rpc.Handle(srv, wire.PunchChunk, s.punchChunk)
 	rpc.Handle(srv, wire.CopyChunk, s.copyChunk)

@@ -384,6 +384,7 @@ func (t *Target) Write(ctx context.Context, r *wire.WriteChunkRequest, body []by
 	mut := mutation{
 		request: r.RequestID, kind: wire.ChangeWrite, off: r.Off, extents: r.Extents, body: body, sync: r.Sync,
 		token: r.Token, outOfOrder: r.OutOfOrder, skippable: r.Copied, onApplied: func() { synced = r.Sync },
+		mtime: r.Mtime,
 	}
 	err = t.mutate(ctx, &r.ChunkAddr, mut)
 	return synced && err == nil, err
@@ -546,6 +547,7 @@ type mutation struct {
 
 	pipelined  *pipelinedWrite // set for a replicated write on the head
 	token      uint64          // fencing token of a client's write
+	mtime      posix.Time      // see [chunkmeta.Stamp]
 	outOfOrder bool            // see [chunkmeta.Written]
 	skippable  bool            // see [Target.Skip]
 	sync       bool            // flush the store afterwards
@@ -573,6 +575,7 @@ func (m *mutation) describeWrite() chunkmeta.Written {
 
 // write stores m's body. Only the last extent carries the request ID, so a retry repeats all of them.
 func (m *mutation) write(ctx context.Context, s chunkstore.Store, id chunkmeta.ID, stamp chunkmeta.Stamp) error {
+	stamp.Mtime = m.mtime
 	body := m.body
 	off := m.off
 	for i, e := range m.extents {

@@ -30,6 +30,8 @@ var (
 	LocateChunk    = Method[ChunkRange, LocateChunkReply]{ID: 0x030f, Name: "chunk.locate", Idempotent: true}
 	ReconcileChunk = Method[ReconcileChunkRequest, Empty]{ID: 0x030e, Name: "chunk.reconcile", Idempotent: true}
 	FindUndone     = Method[FindUndoneRequest, FindUndoneReply]{ID: 0x0310, Name: "chunk.undone", Idempotent: true}
+
+	WriteChunks = Method[WriteChunksRequest, WriteChunksReply]{ID: 0x031f, Name: "chunk.write_many", Idempotent: true}
 )
 
 // ChunkAddr identifies one replica of a chunk at a given cluster map epoch.
@@ -142,6 +144,10 @@ type MutationReply struct {
 	Synced    bool       // all members have honored WriteChunkRequest.Sync; otherwise use [SyncChunks]
 	Off       int64      // of an append: where it is stored in the chunk
 	Mtime     posix.Time // of an append: the chunk's afterwards, or 0 if that is unknown
+
+	// Headroom is the bytes that the target has set aside for writes with UseReserve. It is set only for a write that
+	// [WriteChunkRequest.StartsFile].
+	Headroom int64
 }
 
 // Code implements [codec.Message].
@@ -151,6 +157,7 @@ func (m *MutationReply) Code(c *codec.Coder) {
 	c.Bool(&m.Synced)
 	codec.Int(c, &m.Off)
 	codec.Int(c, &m.Mtime)
+	codec.Int(c, &m.Headroom)
 }
 
 // ChunkEndRequest asks a chain's head how far a chunk has been appended to. It fails with [ErrFenced] like a write.
@@ -196,7 +203,14 @@ type WriteChunkRequest struct {
 	Append     bool // write at the end of the chunk instead, if that is past Off; see [ErrChunkFull]
 	Copied     bool // sent for a [CopyChunkRequest], of which another attempt may have been a punch
 	User       User
+
+	// These are for data that is sent after its file was closed or got its mtime. Restricted clients cannot use them.
+	UseReserve bool       // a full target takes the write from its headroom; see [MutationReply]
+	Mtime      posix.Time // the time of the write for size recovery, or 0 for the time at which it is stored
 }
+
+// StartsFile reports whether m writes the first byte of its file.
+func (m *WriteChunkRequest) StartsFile() bool { return m.Chunk.Index == 0 && m.Off == 0 }
 
 // IsQuick reports whether m, if it is small, is normally served without waiting for a disk.
 func (m *WriteChunkRequest) IsQuick() bool { return !m.Sync }
@@ -209,9 +223,34 @@ func (m *WriteChunkRequest) Code(c *codec.Coder) {
 	c.Bool(&m.UnderLock)
 	codec.Int(c, &m.Off)
 	codec.Messages(c, &m.Extents)
-	c.Bits(&m.OutOfOrder, &m.Copied, &m.Sync, &m.Append)
+	c.Bits(&m.OutOfOrder, &m.Copied, &m.Sync, &m.Append, &m.UseReserve)
 	codec.Uint(c, &m.User)
+	codec.Int(c, &m.Mtime)
 }
+
+// WriteChunksRequest stores small files on one target. The frame body has the data of each write in turn.
+type WriteChunksRequest struct{ Writes []ChunkWrite }
+
+// Code implements [codec.Message].
+func (m *WriteChunksRequest) Code(c *codec.Coder) { codec.Messages(c, &m.Writes) }
+
+// ChunkWrite is one write of a [WriteChunksRequest].
+type ChunkWrite struct {
+	WriteChunkRequest
+	Len int // bytes of the frame body
+}
+
+// Code implements [codec.Message].
+func (m *ChunkWrite) Code(c *codec.Coder) {
+	m.WriteChunkRequest.Code(c)
+	codec.Int(c, &m.Len)
+}
+
+// WriteChunksReply has the results of the writes before the first that has failed or was not applied.
+type WriteChunksReply struct{ Writes []MutationReply }
+
+// Code implements [codec.Message].
+func (m *WriteChunksReply) Code(c *codec.Coder) { codec.Messages(c, &m.Writes) }
 
 // ErrChunkFull refuses an append that would cross the end of its chunk. No attempt of it has been applied.
 const ErrChunkFull = syscall.EXFULL

@@ -39,7 +39,7 @@ func methods() []method {
 		of(wire.Lookup), of(wire.ReadDir), of(wire.ReadDirs), of(wire.Xattr), of(wire.StatFS), of(wire.KeepAlive),
 		of(wire.LastChange),
 		of(wire.SetQuota), of(wire.ListQuotas),
-		of(wire.ReadChunks), of(wire.ReadHeld), of(wire.ListHeld), of(wire.ReclaimSpace),
+		of(wire.ReadChunks), of(wire.ReadHeld), of(wire.ListHeld), of(wire.ReclaimSpace), of(wire.WriteChunks),
 		of(wire.ReserveSpace), of(wire.SurveySpace),
 		of(wire.ReadChunk), of(wire.WriteChunk), of(wire.PunchChunk), of(wire.SyncChunks), of(wire.ChunkMap),
 		of(wire.LocateChunk), of(wire.LocateSource), of(wire.ChunkEnd),

@@ -76,7 +76,7 @@ func TestWriteBackCosts(t *testing.T) {
 			mustSucceed(t, writeText(f, "one"), writeText(f, strings.Repeat("two", 9000)),
 				writeText(f, "three"), f.Close())
 		}
-	}); counts["chunk.write"] != files {
+	}); counts["chunk.write"]+counts["chunk.write_many"] > files/2 {
 		t.Errorf("%d small files: %v", files, counts)
 	}
 	db := openMounted(t, dir, "db", os.O_RDWR)

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/benchfs/benchfs/internal/base/codec"
+	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // RequestID identifies a client's mutation, which makes retries idempotent. Number is taken from
@@ -31,12 +32,14 @@ func (id *RequestID) Code(c *codec.Coder) {
 // Stamp is the metadata that a mutation stores atomically with its data.
 type Stamp struct {
 	Version uint64
-	History *History // merged into the chunk's history (see [History.Merge]); may be nil
+	History *History   // merged into the chunk's history (see [History.Merge]); may be nil
+	Mtime   posix.Time // the chunk's new mtime, or 0 for the store's current time
 }
 
 // Code implements [codec.Message].
 func (s *Stamp) Code(c *codec.Coder) {
 	codec.Uint(c, &s.Version)
+	codec.Int(c, &s.Mtime)
 	hasHistory := s.History != nil
 	c.Bool(&hasHistory)
 	if !hasHistory {

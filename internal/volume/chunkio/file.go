@@ -46,6 +46,7 @@ type Client struct {
 	shortCircuit       *shortCircuit
 	locationStats      *zones.CacheCounters
 	requestIDs         *requestIDs
+	headroom           headroomTable
 }
 
 // NewClient returns a client, which the caller must close.

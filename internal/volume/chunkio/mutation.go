@@ -144,34 +144,48 @@ type Write struct {
 	OutOfOrder bool // if this client dies, size recovery keeps it only if no gap precedes it
 	Sync       bool // like Mutation.Sync
 	appends    bool // the head chooses the offset, which replaces the only range
+
+	UseReserve bool       // see [File.FindHeadroom]
+	Mtime      posix.Time // see [wire.WriteChunkRequest]
+}
+
+// newWriteRequest returns the request for one attempt of w.
+func (m *Mutation) newWriteRequest(w *Write, c chunkCall) wire.WriteChunkRequest {
+	start := m.File.startOf(w.Index)
+	req := wire.WriteChunkRequest{
+		ChunkAddr: c.at, RequestID: c.id, Token: m.Token, UnderLock: m.Guard.IsUnderLock(), Sync: m.Sync || w.Sync,
+		Off: w.Ranges[0].Off - start, OutOfOrder: w.OutOfOrder, Append: w.appends,
+		UseReserve: w.UseReserve, Mtime: w.Mtime, User: wire.User(m.File.LastWriter.Load()),
+	}
+
+	// Scattered writes to one chunk share a request, which then lists where the parts of its body belong.
+	if len(w.Ranges) > 1 {
+		for _, r := range w.Ranges {
+			req.Extents = append(req.Extents, chunkmeta.Extent{Off: r.Off - start, Len: r.End - r.Off})
+		}
+	}
+	return req
 }
 
 // WriteChunk sends w to the chain head, which responds once all replicas have it. It does not count WrittenBytes.
 func (m *Mutation) WriteChunk(ctx context.Context, w Write) error {
 	f := m.File
 	start := m.File.startOf(w.Index)
-	off := w.Ranges[0].Off - start
 	synced := false
 
-	// Scattered writes to one chunk share a request, which then lists where the parts of its body belong.
-	var extents []chunkmeta.Extent
-	if len(w.Ranges) > 1 {
-		for _, r := range w.Ranges {
-			extents = append(extents, chunkmeta.Extent{Off: r.Off - start, Len: r.End - r.Off})
-		}
-	}
-
 	err := m.apply(ctx, f, w.Index, w.Ranges, func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
-		r, _, err := rpc.CallBulk(ctx, f.c.cluster.RPC, c.addr, wire.WriteChunk, &wire.WriteChunkRequest{
-			ChunkAddr: c.at, RequestID: c.id, Token: m.Token, UnderLock: m.Guard.IsUnderLock(), Sync: m.Sync || w.Sync,
-			Off: off, Extents: extents, OutOfOrder: w.OutOfOrder, Append: w.appends,
-			User: wire.User(f.LastWriter.Load()),
-		}, w.Body, nil)
+		req := m.newWriteRequest(&w, c)
+		r, _, err := rpc.CallBulk(ctx, f.c.cluster.RPC, c.addr, wire.WriteChunk, &req, w.Body, nil)
 		synced = err == nil && r.Synced
+		if err != nil {
+			f.c.headroom.record(c.at.Target, 0)
+		} else if req.StartsFile() {
+			f.c.headroom.record(c.at.Target, r.Headroom)
+		}
 
 		// The range is replaced in place, because both apply and AppendAtHead need the offset that the head has
 		// picked.
-		if err == nil && w.appends {
+		if err == nil && w.appends && r.SeqFloor == 0 {
 			m.AppendTime = r.Mtime
 			w.Ranges[0] = command.Range{Off: start + r.Off, End: start + r.Off + int64(len(w.Body[0]))}
 		}

@@ -42,6 +42,8 @@ type View struct {
 	Hosts     map[placement.TargetID]placement.HostID
 	Layouts   *placement.LayoutChooser
 
+	NodesOnHost map[placement.HostID]int
+
 	ReserveSpace  bool // see [wire.ClusterMapReply]
 	CachesLookups bool // likewise
 
@@ -54,7 +56,9 @@ func newView(m placement.Map) *View {
 	v.Hosts = make(map[placement.TargetID]placement.HostID, n)
 	v.Layouts = placement.NewLayoutChooser(&v.Map)
 	nodes := make(map[placement.NodeID]*placement.Node, len(m.Nodes))
+	v.NodesOnHost = map[placement.HostID]int{}
 	for i := range m.Nodes {
+		v.NodesOnHost[m.Nodes[i].Host]++
 		nodes[m.Nodes[i].ID] = &m.Nodes[i]
 	}
 	for _, t := range m.Targets {

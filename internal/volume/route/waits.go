@@ -42,7 +42,8 @@ func findActivity(call *rpc.TimedCall) (_ Activity, ok bool) {
 	switch call.Method {
 	case wire.ReadChunk.ID, wire.ReadChunks.ID, wire.LocateChunk.ID, wire.ReadSource.ID, wire.LocateSource.ID:
 		return Reading, true
-	case wire.WriteChunk.ID, wire.PunchChunk.ID, wire.CopyChunk.ID, wire.SyncChunks.ID, wire.ReserveSpace.ID:
+	case wire.WriteChunk.ID, wire.WriteChunks.ID, wire.PunchChunk.ID, wire.CopyChunk.ID, wire.SyncChunks.ID,
+		wire.ReserveSpace.ID:
 		return Writing, true
 	case wire.ListSource.ID, wire.ChunkEnd.ID, wire.ChunkMap.ID, wire.ListChunks.ID:
 		return Anything, true

@@ -1,5 +1,5 @@
-// Package session is the client's side of a session with the metadata leader. It knows nothing of file data, and
-// reaches open files only through [Writers] and [Reporter].
+// Package session is the client's side of a session with the metadata leader. It reaches open files only through
+// [Writers] and [Reporter], and their data only through [Pending.StoreFirst].
 //
 // # Problem
 //
@@ -14,6 +14,7 @@
 //     known not to have been applied.
 //   - Mutations are committed in the order in which the application saw them succeed. A synchronous one waits for the
 //     queue, and so does the return of a delegation.
+//   - A create is committed only after the data that its file had at any earlier close is stored.
 //   - An acknowledged mutation that cannot be committed is recorded in Env.Losses, and fails the next fsync.
 //   - A lease counts from before its request was sent, so it ends here first. There are two: that of the session,
 //     during which its files and locks are safe, and a shorter one during which the cache may be used. The latter

@@ -18,9 +18,11 @@ import (
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/losses"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/writeback"
 )
 
 const (
@@ -49,6 +51,8 @@ type Queue struct {
 	commit func(command.Command) (command.Result, error) // retries until the session ends
 	cache  *metacache.Cache
 
+	informedSince func() (time.Time, bool) // see [Session.InformedSince]
+
 	wake       chan struct{} // signaled when a batch is opened
 	urgent     chan struct{} // cuts the batching delay short
 	stopped    chan struct{} // closed when run has returned
@@ -69,9 +73,10 @@ type Reporter interface {
 	FinishReport(r *command.WriteReport, version uint64)
 }
 
-func newQueue(s *core, commit func(command.Command) (command.Result, error), cache *metacache.Cache) *Queue {
+func newQueue(s *Session) *Queue {
 	return &Queue{
-		core: s, commit: commit, cache: cache, queued: map[Reporter]struct{}{}, deferred: map[Reporter]struct{}{},
+		core: s.core, commit: s.commit, cache: s.Cache, informedSince: s.InformedSince,
+		queued: map[Reporter]struct{}{}, deferred: map[Reporter]struct{}{},
 		wake: make(chan struct{}, 1), urgent: make(chan struct{}, 1), stopped: make(chan struct{}),
 	}
 }
@@ -89,7 +94,10 @@ type batch struct {
 	bytes   int        // estimated size of the last command
 	suspect int        // the ops below this index were already queued when one failed, and may depend on it
 	writers []Reporter // to report
-	takenAt time.Time  // when sending began
+	begunAt time.Time  // when its commit began, with the storing of data; guarded by Queue.mu
+
+	data     *writeback.Group    // of small files that ops create
+	unstored map[posix.Ino]error // the files of data whose creates must not be sent
 
 	unacknowledged map[int]bool // by index in ops; see [Pending.Confirm]; guarded by Queue.mu
 
@@ -100,7 +108,7 @@ type batch struct {
 
 func (q *Queue) openLocked() *batch {
 	if q.open == nil {
-		q.open = &batch{applied: make(chan struct{}), done: make(chan struct{})}
+		q.open = &batch{applied: make(chan struct{}), done: make(chan struct{}), data: writeback.NewGroup()}
 		q.open.touched = map[posix.Ino]struct{}{}
 		q.open.unacknowledged = map[int]bool{}
 		q.open.errs = map[int]error{}
@@ -208,7 +216,8 @@ func (q *Queue) addPredictedLocked(op *command.Op, o *metacache.Outcome) Pending
 
 func (q *Queue) isFullLocked() bool {
 	tooLong := q.open != nil && len(q.open.ops) >= maxQueuedOps
-	tooSlow := q.sending != nil && time.Since(q.sending.takenAt) > maxCommitLag
+	oldest := cmp.Or(q.sending, q.open)
+	tooSlow := oldest != nil && !oldest.begunAt.IsZero() && time.Since(oldest.begunAt) > maxCommitLag
 	return tooLong || tooSlow
 }
 
@@ -263,6 +272,19 @@ func (q *Queue) isUnacknowledged(b *batch, index int) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return b.unacknowledged[index]
+}
+
+// StoreFirst makes the queue store the writes in b before it commits p, the create of file f. If those writes are lost,
+// the create fails. It returns false if the caller must flush b itself, for example because the commit has begun.
+func (p Pending) StoreFirst(b *writeback.Buffer, f *chunkio.File) bool {
+	if p.batch == nil || p.q.Ctx.Err() != nil {
+		return false
+	}
+	added, isFull := p.data.Add(b, f)
+	if isFull {
+		periodic.Wake(p.q.urgent)
+	}
+	return added
 }
 
 // IsQueued reports whether p is an operation whose outcome is not known. That never changes once its session has ended.
@@ -435,10 +457,20 @@ func (q *Queue) run() {
 }
 
 func (q *Queue) commitNext() error {
-	b, reports := q.take()
+	q.mu.Lock()
+	b := q.open
+	if b != nil {
+		b.begunAt = time.Now() // tells isFullLocked whether the cluster is keeping up
+	}
+	q.mu.Unlock()
 	if b == nil {
 		return nil
 	}
+
+	// The data goes first, as in ext4's ordered mode. If this mount died in between, a file that was closed and renamed
+	// over another would otherwise be empty. The batch is still open, so that it takes the reports of those files.
+	b.unstored = b.data.Store(q.Ctx, q.hasLeaderStayedUp)
+	reports := q.take(b)
 
 	// Operations go first, because a report may concern a file that one of them creates. After a failure the
 	// channels stay open, since closing them means success; waiters notice the end of the session instead.
@@ -470,24 +502,26 @@ func (q *Queue) commitNext() error {
 	return nil
 }
 
-// take returns the open batch, or nil, and the reports of its writers.
-func (q *Queue) take() (b *batch, reports []command.WriteReport) {
+// hasLeaderStayedUp reports whether the leader has been reachable for the whole of the cluster's timeout. Only then
+// does the queue give up data that it cannot store, in order to commit the rest. During an outage of the leader, that
+// would lose files and gain nothing.
+func (q *Queue) hasLeaderStayedUp() bool {
+	since, isInformed := q.informedSince()
+	return isInformed && time.Since(since) >= q.env.Cluster.Timeout
+}
+
+// take ends the additions to b, the open batch, and returns the reports of its writers.
+func (q *Queue) take(b *batch) (reports []command.WriteReport) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	b = q.open
 	q.open = nil
-	if b == nil {
-		return nil, nil
-	}
 	select {
 	case <-q.urgent: // it was for this batch
 	default:
 	}
 
-	// The batch stays part of the backlog until it has committed. Its age tells isFullLocked whether the leader is
-	// keeping up.
+	// The batch stays part of the backlog until it has committed.
 	q.sending = b
-	b.takenAt = time.Now()
 
 	// This batch's commit will end the reservations that it has used, so later operations must not rely on them.
 	q.cache.Seal()
@@ -499,7 +533,7 @@ func (q *Queue) take() (b *batch, reports []command.WriteReport) {
 	for _, w := range b.writers {
 		reports = append(reports, w.TakeReport())
 	}
-	return b, reports
+	return reports
 }
 
 var errEarlierOpFailed = errors.New("an earlier change has failed")
@@ -513,7 +547,7 @@ func (q *Queue) sendOps(b *batch, reports []command.WriteReport) (reportedAt uin
 		// is the very first. So the rest is sent again, which reveals the error. If nextOps withholds the first
 		// operation, it fails here without being sent.
 		n := 0
-		err := errEarlierOpFailed
+		err := cmp.Or(b.unstored[b.ops[first].Ino], errEarlierOpFailed)
 		if ops := b.nextOps(first); len(ops) > 0 {
 			cmd := &command.Batch{Ops: ops}
 			if first+len(ops) == len(b.ops) {
@@ -595,11 +629,14 @@ func (q *Queue) reportLostOp(cmd command.Command, reported map[posix.Ino]bool) e
 }
 
 // nextOps returns the operations for one command. It stops before one that must not be sent: after a
-// failure, a queued unlink or rename might remove the only copy of a file.
+// failure, a queued unlink or rename might remove the only copy of a file. And a file whose data is lost must not appear.
 func (b *batch) nextOps(first int) []command.Op {
 	end := first
 	for ; end < len(b.ops) && (end == first || !slices.Contains(b.cuts, end)); end++ {
 		if k := b.ops[end].Cmd.Kind(); end < b.suspect && (k == command.KindUnlink || k == command.KindRename) {
+			break
+		}
+		if b.unstored[b.ops[end].Ino] != nil {
 			break
 		}
 	}

@@ -90,7 +90,7 @@ func New(env *Env, id uint64, writers Writers) *Session {
 	c.Ctx, c.cancel = context.WithCancel(env.Tasks.Ctx)
 	c.lease.Store(int64(initialLease))
 	s := &Session{core: c, writers: writers, Opens: newReadOpens(), Cache: metacache.New(resources.Memory())}
-	s.Queue = newQueue(c, s.commit, s.Cache)
+	s.Queue = newQueue(s)
 	s.Stream = &Stream{core: c, begin: s.beginRevocation}
 	s.Dirs = &Delegations{core: c, cache: s.Cache, queue: s.Queue, mutate: s.MutateWithin}
 	s.Dirs.demand = newDirDemand()

@@ -28,6 +28,8 @@ const maxBufferAge = time.Second
 
 var errFlushTimeout = route.Unavailable(errors.New("flush timed out"))
 
+var errGroupFenced = route.Unavailable(errors.New("the write delegation ended before the new file was committed"))
+
 // failAging keeps writes buffered beyond maxBufferAge, so that tests need not race with the timer.
 var failAging = failpoint.New("mount.buffer.age")
 
@@ -48,6 +50,8 @@ type Sink interface {
 type Attempt interface {
 	// WriteChunk retries until ctx ends. It is called concurrently.
 	WriteChunk(ctx context.Context, w chunkio.Write) error
+	// Unwrap returns the mutation behind WriteChunk, so that the batch can share a request with those of other files.
+	Unwrap() *chunkio.Mutation
 	// Record makes stored bytes part of the file. It returns false if they must be sent again.
 	Record(spans.Set) bool
 	// End is the last call.
@@ -305,13 +309,24 @@ func (b *Buffer) flushInline(ctx context.Context, sync bool) error {
 	stall := time.AfterFunc(b.shared.timeout, func() { b.cancel(errFlushTimeout) })
 	defer stall.Stop()
 
-	if err := batch.send(sendCtx, m, b.chunkBytes, false); err == chunkio.ErrSuspended {
+	b.finishClaimed(batch, m, batch.send(sendCtx, m, b.chunkBytes, false))
+	return b.await(ctx, batch)
+}
+
+// finishClaimed handles the result of sending a claimed batch. It either empties the buffer or starts run.
+func (b *Buffer) finishClaimed(batch *writeBatch, m Attempt, err error) {
+	if err == chunkio.ErrSuspended {
 		b.shared.tasks.Go(func() { b.run(m, nil) })
 	} else if retired, err := b.finishBatch(sentBatch{writeBatch: batch, m: m}, err, nil); !retired {
 		// The batch has failed, or another handle has added writes meanwhile.
 		b.shared.tasks.Go(func() { b.run(nil, err) })
 	}
-	return b.await(ctx, batch)
+}
+
+// hasSmallBatchLocked reports whether one small request would store the buffer, and no flush has begun.
+func (b *Buffer) hasSmallBatchLocked() bool {
+	return !b.running && len(b.batches) == 1 && b.bytes <= maxInlineBytes &&
+		len(chunkio.SplitWrites(b.batches[0].spans, b.chunkBytes)) == 1
 }
 
 // claimSmallBatch seals the only batch without starting run, if it takes one request. Otherwise it returns nil.
@@ -321,8 +336,7 @@ func (b *Buffer) claimSmallBatch(sync bool) *writeBatch {
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.running || len(b.batches) != 1 || b.bytes > maxInlineBytes ||
-		len(chunkio.SplitWrites(b.batches[0].spans, b.chunkBytes)) > 1 {
+	if !b.hasSmallBatchLocked() {
 		return nil
 	}
 	b.running = true
@@ -413,12 +427,15 @@ func (b *Buffer) run(resumed Attempt, err error) {
 		b.mu.Lock()
 		b.stranded = true
 		b.sealLocked()
+
+		// A new delegation needs the file's create to be committed, and that commit is waiting for a grouped batch.
+		mayResume := !b.batches[0].isGrouped()
 		b.mu.Unlock()
 
 		// Resume succeeds only if no other client has modified the file. Our data is then still the latest, so all
 		// unrecorded batches can be sent again, whether or not they had arrived. There is no time limit here: only
 		// a call that is waiting gives up, by canceling b.ctx.
-		for b.ctx.Err() == nil && isResumable(err) {
+		for mayResume && b.ctx.Err() == nil && isResumable(err) {
 			if err = r.FollowRedirect(b.ctx, err); err == nil {
 				resumed, err = b.Sink.Resume(b.ctx, b.FileSize())
 			}
@@ -549,6 +566,12 @@ func (b *Buffer) discard(err error) {
 		err = route.Unavailable(route.ErrClosed)
 	}
 
+	// Only a grouped batch ends with one of these errors. A later write would take it for a reason to retry, and then
+	// succeed behind a hole.
+	if route.IsErrno(err, wire.ErrFenced) || err == route.ErrSessionEnded {
+		err = errGroupFenced
+	}
+
 	// Hide the writes before the sink drops its cached size. A stat that followed would otherwise cache their size
 	// again, and reads would then continue past the end of the file.
 	b.mu.Lock()
@@ -598,6 +621,9 @@ func (b *Buffer) remove(n int, failure *flushError) (retired bool) {
 		b.Sink.Close()
 	}
 	for _, batch := range removed {
+		if failure != nil {
+			batch.err = failure.err
+		}
 		batch.release()
 		close(batch.done)
 	}
@@ -628,7 +654,11 @@ type writeBatch struct {
 	skips     bool                      // a write began past the end of the file; never set together with appends
 	sync      bool                      // an fsync is waiting for it alone
 	done      chan struct{}             // closed when it has been recorded or discarded
+	err       error                     // why it was discarded; set before done is closed
+	groupedAt posix.Time                // when it was added to a [Group], or 0
 }
+
+func (b *writeBatch) isGrouped() bool { return b.groupedAt != 0 }
 
 func newWriteBatch(eof int64) *writeBatch {
 	return &writeBatch{pages: map[int64]*bufpool.Buffer{}, base: eof, end: eof, done: make(chan struct{})}
@@ -640,6 +670,11 @@ func (b *writeBatch) bytes() int64 { return int64(len(b.pages)) * pageBytes }
 // both cross holes and keep appends whole.
 func (b *writeBatch) accepts(off int64, appends bool) bool {
 	if appends && b.skips {
+		return false
+	}
+
+	// A group has counted the batch's space, and has fixed its time.
+	if b.isGrouped() {
 		return false
 	}
 	return !b.appends || off <= b.end
@@ -688,6 +723,8 @@ func (b *writeBatch) overlaps(off, end int64) bool {
 func (b *writeBatch) split(chunkBytes uint32) (all []chunkio.Write, grows int) {
 	all = chunkio.SplitWrites(b.spans, chunkBytes)
 	for i := range all {
+		all[i].UseReserve = b.isGrouped()
+		all[i].Mtime = b.groupedAt
 		for _, r := range all[i].Ranges {
 			all[i].Body = b.appendData(all[i].Body, r)
 		}

@@ -94,6 +94,9 @@ func (f *file) Resume(context.Context, int64) (a Attempt, err error) {
 	return a, err
 }
 
+// Unwrap is needed only for groups, which package volume tests on a cluster.
+func (f *file) Unwrap() *chunkio.Mutation { return nil }
+
 func (f *file) WriteChunk(ctx context.Context, w chunkio.Write) error {
 	next, stuck := faults[0], false
 	f.locked(func() {

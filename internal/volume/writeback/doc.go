@@ -23,6 +23,8 @@
 // the buffer is stranded: it refuses writes until the sink has resumed, and then sends all unrecorded batches again, or
 // else discards them. An empty buffer retires from its [Table], and the next write opens a new one.
 //
+// The buffer of a small new file can join a [Group] instead of being flushed at its close.
+//
 // Buffer.mu guards a buffer's batches and flags, and precedes Table.mu, which guards only the map of buffers. Neither
 // is held during a call of the sink.
 package writeback

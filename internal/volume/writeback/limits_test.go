@@ -29,10 +29,11 @@ type slowDrives struct {
 
 const driveDelay = 50 * time.Millisecond
 
-func (d *slowDrives) Begin() Attempt        { return d }
-func (d *slowDrives) Close()                {}
-func (d *slowDrives) Record(spans.Set) bool { return true }
-func (d *slowDrives) End(error)             {}
+func (d *slowDrives) Begin() Attempt            { return d }
+func (d *slowDrives) Close()                    {}
+func (d *slowDrives) Record(spans.Set) bool     { return true }
+func (d *slowDrives) End(error)                 {}
+func (d *slowDrives) Unwrap() *chunkio.Mutation { return nil }
 
 func (d *slowDrives) WriteChunk(context.Context, chunkio.Write) error {
 	d.mu.Lock()

@@ -212,6 +212,21 @@ var mutants = []mutant{
 		"./internal/volume/writeback", "TestRetiredBufferRefusesWrites",
 	},
 	{
+		"a grouped write is dated when it is stored", "internal/volume/writeback/buffer.go",
+		"all[i].Mtime = b.groupedAt", "",
+		"./internal/volume", "TestGroupedFilesAreWholeOrAbsent",
+	},
+	{
+		"a full disk refuses a grouped write", "internal/volume/writeback/buffer.go",
+		"all[i].UseReserve = b.isGrouped()", "",
+		"./internal/volume", "TestGroupedFilesFitOnFullDisk",
+	},
+	{
+		"a create is committed although its grouped write is lost", "internal/volume/session/queue.go",
+		"b.unstored = b.data.Store(", "b.data.Store(",
+		"./internal/volume", "TestGroupedFilesAreWholeOrAbsent",
+	},
+	{
 		"a prefetched file is used after it has changed", "internal/volume/readahead.go",
 		"now.Attr.DataVersion != f.attr.DataVersion", "false",
 		"./test/e2e", "TestSmallFilePrefetch",

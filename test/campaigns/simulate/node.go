@@ -145,13 +145,18 @@ func (m *Node) CutPower(seed uint64) {
 		return
 	}
 	after := m.disk.Crash(seed)
+	m.Kill() // writes during shutdown go to the discarded disk
+	m.disk = after
+	m.boots++
+}
+
+// Kill ends a running daemon without letting it reach the network again. Its disk keeps all data.
+func (m *Node) Kill() {
 	m.c.Net.Kill(m.Name)
 	m.c.http.Kill(m.Name)
 	m.stop()
-	<-m.done // writes during shutdown go to the discarded disk
+	<-m.done
 	m.stop = nil
-	m.disk = after
-	m.boots++
 }
 
 // Wipe cuts the power, replaces the disk with an empty one, and sets the node's peers to the
