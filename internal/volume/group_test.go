@@ -120,6 +120,15 @@ func (s *groupScene) killNodes(n int, outage time.Duration) {
 	}
 }
 
+// expectFailure makes a call so late in an outage that the queue's timeout comes before the call's own.
+func (s *groupScene) expectFailure(call func() error) {
+	time.AfterFunc(20*time.Second, func() {
+		if call() == nil {
+			s.t.Error("a call that depends on the unstored files has succeeded")
+		}
+	})
+}
+
 // A fault strikes while closed files are still in the mount's memory. Each name must keep a complete version.
 func TestGroupedFilesAreWholeOrAbsent(t *testing.T) {
 	faults := []struct {
@@ -129,8 +138,14 @@ func TestGroupedFilesAreWholeOrAbsent(t *testing.T) {
 	}{
 		{"none", false, func(*groupScene) {}},
 		{"node restarts", false, func(s *groupScene) { s.killNodes(1, 10*time.Second) }},
-		{"cluster is down for long", false, func(s *groupScene) { s.killNodes(3, 2*time.Minute) }},
-		{"node is down for long", true, func(s *groupScene) { s.killNodes(1, 2*time.Minute) }},
+		{"cluster is down for long", false, func(s *groupScene) {
+			s.expectFailure(func() error { return s.mount.Sync(s.t.Context()) })
+			s.killNodes(3, 2*time.Minute)
+		}},
+		{"node is down for long", true, func(s *groupScene) {
+			s.expectFailure(func() error { return s.mutate(&command.Unlink{At: at("0")}) })
+			s.killNodes(1, 2*time.Minute)
+		}},
 		{"requests are lost", false, func(s *groupScene) {
 			s.cluster.ImpairNetwork(0.3, 0)
 			time.Sleep(200 * time.Millisecond)

@@ -27,8 +27,8 @@ import (
 // caller must then call [Handle.Flush] before it closes a file.
 func (v *Volume) EnableWriteBack() { v.buffers.Enabled.Store(true) }
 
-// flushForSetMtime flushes the file whose mtime cmd sets, if any. Size recovery and a resumed buffer
-// both date a write by when it was stored, which would override that mtime.
+// flushForSetMtime calls flushOrGroup for the file whose mtime cmd sets, if any. Size recovery and a resumed buffer
+// would otherwise date its writes by when they were stored, which would override that mtime.
 func flushForSetMtime(ctx context.Context, t *writeback.Table, cmd command.Command) error {
 	if c, ok := cmd.(*command.SetAttr); ok && c.Mask&(command.SetMtime|command.SetMtimeNow) != 0 {
 		return flushOrGroup(ctx, t.Find(c.At.Dir))

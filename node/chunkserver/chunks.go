@@ -206,7 +206,7 @@ func (s *Server) writeChunk(ctx context.Context, r *wire.WriteChunkRequest, body
 func (s *Server) writeChunks(
 	ctx context.Context, r *wire.WriteChunksRequest, body *bufpool.Buffer,
 ) (*wire.WriteChunksReply, *bufpool.Buffer, error) {
-	if body == nil {
+	if body == nil || len(r.Writes) > wire.MaxBatchWrites {
 		return nil, nil, wire.Fail(syscall.EINVAL)
 	}
 	left := len(body.B)

@@ -34,3 +34,34 @@ func TestReadChunks(t *testing.T) {
 		f.want(errOf(read(slices.Repeat([]wire.ReadChunkRequest{a}, wire.MaxBatchReads+1)...)), syscall.EINVAL)
 	})
 }
+
+func TestWriteChunks(t *testing.T) {
+	withServer(t, func(f *fixture) {
+		write := func(data string, writes ...wire.ChunkWrite) (*wire.WriteChunksReply, error) {
+			r := &wire.WriteChunksRequest{Writes: writes}
+			body := [][]byte{[]byte(data)}
+			reply, _, err := rpc.CallBulk(f.Context(), f.cfg.RPC, nodeAddr, wire.WriteChunks, r, body, nil)
+			return reply, err
+		}
+		a := wire.ChunkWrite{WriteChunkRequest: *f.newWrite(chunkAt(7, 0), 0), Len: 3}
+		b := wire.ChunkWrite{WriteChunkRequest: *f.newWrite(chunkAt(8, 0), 0), Len: 2}
+		invalid, elsewhere, negative := b, b, b
+		invalid.Off, elsewhere.Target, negative.Len = -1, 2, -1
+
+		reply, err := write("aaabbcc", a, b, invalid)
+		f.want(err, nil)
+		f.wantEqual(len(reply.Writes), 2)
+		f.wantData(a.ChunkAddr, "aaa")
+		f.wantData(b.ChunkAddr, "bb")
+
+		// A retry of one file is a duplicate.
+		f.want(errOf(f.send(&b.WriteChunkRequest, "xx")), nil)
+		f.wantData(b.ChunkAddr, "bb")
+
+		tooMany := slices.Repeat([]wire.ChunkWrite{a}, wire.MaxBatchWrites+1)
+		f.want(errOf(write(strings.Repeat("aaa", len(tooMany)), tooMany...)), syscall.EINVAL)
+		f.want(errOf(write("aaab", a, b)), syscall.EINVAL)
+		f.want(errOf(write("aaabb", a, elsewhere)), syscall.EINVAL)
+		f.want(errOf(write("aaabb", a, negative)), syscall.EINVAL)
+	})
+}

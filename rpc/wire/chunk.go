@@ -145,7 +145,7 @@ type MutationReply struct {
 	Off       int64      // of an append: where it is stored in the chunk
 	Mtime     posix.Time // of an append: the chunk's afterwards, or 0 if that is unknown
 
-	// Headroom is the bytes that the target has set aside for writes with UseReserve. It is set only for a write that
+	// Headroom is the bytes that the target is sure to accept with UseReserve. It is set only for a write that
 	// [WriteChunkRequest.StartsFile].
 	Headroom int64
 }
@@ -205,7 +205,7 @@ type WriteChunkRequest struct {
 	User       User
 
 	// These are for data that is sent after its file was closed or got its mtime. Restricted clients cannot use them.
-	UseReserve bool       // a full target takes the write from its headroom; see [MutationReply]
+	UseReserve bool       // a full target takes the write from its reserve; see [MutationReply]
 	Mtime      posix.Time // the time of the write for size recovery, or 0 for the time at which it is stored
 }
 
@@ -227,6 +227,10 @@ func (m *WriteChunkRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.User)
 	codec.Int(c, &m.Mtime)
 }
+
+// MaxBatchWrites limits the writes of a [WriteChunksRequest], and so the time for which it occupies a worker. That many
+// of a mount's smallest buffers fill a request of 4 MiB.
+const MaxBatchWrites = 256
 
 // WriteChunksRequest stores small files on one target. The frame body has the data of each write in turn.
 type WriteChunksRequest struct{ Writes []ChunkWrite }

@@ -28,6 +28,10 @@ func FindSubject(req any) Subject {
 		return inodeSubject(r.User, r.Chunk.Ino)
 	case *WriteChunkRequest:
 		return inodeSubject(r.User, r.Chunk.Ino)
+	case *WriteChunksRequest:
+		if len(r.Writes) > 0 {
+			return FindSubject(&r.Writes[0].WriteChunkRequest)
+		}
 	case *SyncChunksRequest:
 		return inodeSubject(r.User, r.Ino)
 	case interface{ inode() posix.Ino }:

@@ -315,9 +315,7 @@ func (m *Mutation) apply(
 			}
 			r, err := fn(ctx, chunkCall{node, at, id})
 			if err != nil {
-				// Only a redirect, or a request that has never left, proves that nothing was applied.
-				harmless := route.Classify(err) == route.Redirect || errors.Is(err, rpc.ErrUnavailable)
-				sent = sent || !harmless
+				sent = sent || mayHaveApplied(err)
 				return err
 			}
 			if r.SeqFloor == 0 {
@@ -349,6 +347,12 @@ func (m *Mutation) apply(
 	}
 	c.requestIDs.release(id)
 	return err
+}
+
+// mayHaveApplied reports whether a request with the result err may have changed a chunk. Only a redirect, or a request
+// that has never left, proves that it has not.
+func mayHaveApplied(err error) bool {
+	return err == nil || route.Classify(err) != route.Redirect && !errors.Is(err, rpc.ErrUnavailable)
 }
 
 // requestIDs allocates the IDs with which targets deduplicate retried chunk mutations.

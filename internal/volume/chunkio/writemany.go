@@ -56,7 +56,7 @@ func WriteMany(ctx context.Context, target placement.TargetID, writes []FileWrit
 		m := writes[i].Mutation
 		if i >= len(reply.Writes) {
 			// The request may have been applied, or may still arrive. Under a new ID, it could be applied twice.
-			m.suspended.Store(&suspendedRequest{id: part.RequestID, sent: true})
+			m.suspended.Store(&suspendedRequest{id: part.RequestID, sent: mayHaveApplied(err)})
 			continue
 		}
 		m.Sent.Store(true)
@@ -68,10 +68,13 @@ func WriteMany(ctx context.Context, target placement.TargetID, writes []FileWrit
 	return stored
 }
 
-// FindHeadroom returns the target of the file's first chunk, and the bytes that the target has set aside for writes
+// FindHeadroom returns the target of the file's first chunk, and the bytes that the target is sure to accept
 // with UseReserve. The bytes are 0 unless the target has reported them after the given time, holds the only replica,
 // and belongs to the only node of this host.
 func (f *File) FindHeadroom(since time.Time) (target placement.TargetID, bytes int64) {
+	if f.c.cfg.Restricted {
+		return 0, 0
+	}
 	place, err := f.locate(0)
 	if err != nil || f.layout.Replicas != 1 || len(place.chain.Serving)+len(place.chain.Syncing) != 1 {
 		return 0, 0

@@ -57,6 +57,7 @@ type Queue struct {
 	urgent     chan struct{} // cuts the batching delay short
 	stopped    chan struct{} // closed when run has returned
 	leakedInos atomic.Bool   // a create has failed, so a number without an inode may have chunks
+	failedOps  atomic.Uint64 // acknowledged operations that have failed so far
 
 	mu      sync.Mutex            // guards the fields below; taken before the locks of the writers and of the cache
 	open    *batch                // accepts additions; may be nil
@@ -97,7 +98,7 @@ type batch struct {
 	begunAt time.Time  // when its commit began, with the storing of data; guarded by Queue.mu
 
 	data     *writeback.Group    // of small files that ops create
-	unstored map[posix.Ino]error // the files of data whose creates must not be sent
+	unstored map[posix.Ino]error // files whose grouped writes were lost; their creates must not be sent
 
 	unacknowledged map[int]bool // by index in ops; see [Pending.Confirm]; guarded by Queue.mu
 
@@ -368,6 +369,19 @@ func (q *Queue) FlushOps(ctx context.Context, ino posix.Ino, timeout time.Durati
 	return nil
 }
 
+// flushForRemoval is like FlushOps for all operations, before a synchronous unlink or rename. It returns EIO if one of
+// them fails. After 'cp a b', the removal of a would otherwise take the only copy; see also nextOps.
+func (q *Queue) flushForRemoval(ctx context.Context, timeout time.Duration) error {
+	before := q.failedOps.Load()
+	if err := q.FlushOps(ctx, 0, timeout); err != nil {
+		return err
+	}
+	if q.failedOps.Load() != before {
+		return fmt.Errorf("%w: %w", syscall.EIO, errEarlierOpFailed)
+	}
+	return nil
+}
+
 // IgnoreEnd returns err, the result of a flush, unless it is route.ErrSessionEnded. In that case it waits until the
 // lost operations are recorded, and returns nil.
 func (q *Queue) IgnoreEnd(err error) error {
@@ -469,7 +483,7 @@ func (q *Queue) commitNext() error {
 
 	// The data goes first, as in ext4's ordered mode. If this mount died in between, a file that was closed and renamed
 	// over another would otherwise be empty. The batch is still open, so that it takes the reports of those files.
-	b.unstored = b.data.Store(q.Ctx, q.hasLeaderStayedUp)
+	b.unstored = b.data.Store(q.Ctx, func() bool { return q.hasWaitedInVain(b.begunAt) })
 	reports := q.take(b)
 
 	// Operations go first, because a report may concern a file that one of them creates. After a failure the
@@ -502,12 +516,12 @@ func (q *Queue) commitNext() error {
 	return nil
 }
 
-// hasLeaderStayedUp reports whether the leader has been reachable for the whole of the cluster's timeout. Only then
-// does the queue give up data that it cannot store, in order to commit the rest. During an outage of the leader, that
-// would lose files and gain nothing.
-func (q *Queue) hasLeaderStayedUp() bool {
+// hasWaitedInVain reports whether the cluster's timeout has passed since start, with the leader reachable throughout.
+// Only then does the queue give up data that it cannot store, in order to commit the rest. During an outage of the
+// leader, that would lose files and gain nothing.
+func (q *Queue) hasWaitedInVain(start time.Time) bool {
 	since, isInformed := q.informedSince()
-	return isInformed && time.Since(since) >= q.env.Cluster.Timeout
+	return isInformed && min(time.Since(start), time.Since(since)) >= q.env.Cluster.Timeout
 }
 
 // take ends the additions to b, the open batch, and returns the reports of its writers.
@@ -594,6 +608,7 @@ func (q *Queue) sendOps(b *batch, reports []command.WriteReport) (reportedAt uin
 		// The loss is recorded for fsync, and in errs for Pending.Wait. Only the handle of a new file calls that,
 		// hence the text. EIO is wrapped first because the first errno counts, and the cause, such as EEXIST, would
 		// make no sense as the result of a read or write.
+		q.failedOps.Add(1)
 		q.recordLostOps(b, first, first+1, err)
 		b.errs[first] = fmt.Errorf("%w: async create failed: %w", syscall.EIO, err)
 

@@ -218,6 +218,8 @@ func (s *Session) orderCommand(ctx context.Context, timeout time.Duration, cmd c
 		err = s.Queue.FlushOps(ctx, 0, timeout)
 	case *command.Lock, *command.DelegateLocks, *command.ReturnLocks:
 		err = s.flushForLock(ctx, timeout)
+	case *command.Unlink, *command.Rename:
+		err = s.Queue.flushForRemoval(ctx, timeout)
 	default:
 		err = s.Queue.FlushOps(ctx, 0, timeout)
 	}

@@ -82,7 +82,7 @@ type Buffer struct {
 	stranded bool          // a batch has failed and the sink has not resumed; all batches are then sealed
 	lost     bool          // it is being discarded, so its writes no longer count toward the size; implies stranded
 	retired  bool          // it has left its table, and nothing would flush a further write
-	running  bool          // run has started, or FlushInline is going to start it
+	running  bool          // run has started, or the caller of claimSmallBatch is going to start it
 }
 
 // Open starts the buffer of a file that has none. The caller must serialize its calls for one file, and add a write.
@@ -292,6 +292,11 @@ func (b *Buffer) flushInline(ctx context.Context, sync bool) error {
 	if batch == nil {
 		return b.await(ctx, b.seal(sync))
 	}
+	if batch.isGrouped() {
+		// The timer below would discard it; see await.
+		b.shared.tasks.Go(func() { b.run(nil, nil) })
+		return b.await(ctx, batch)
+	}
 	m := b.Sink.Begin()
 	if m == nil {
 		// The delegation has ended. With this error, run begins by trying to resume it.
@@ -380,6 +385,12 @@ func (b *Buffer) await(ctx context.Context, batch *writeBatch) error {
 			return err
 		}
 
+		// The close of a grouped file has succeeded, and a reader or an unlock must not destroy that file by timing
+		// out. Its group decides when to give up.
+		if b.isGrouped() {
+			return errFlushTimeout
+		}
+
 		// Keep waiting until run has discarded the batch. Only then does the caller find the error in its cursor.
 		b.cancel(errFlushTimeout)
 	}
@@ -402,6 +413,13 @@ func (b *Buffer) watch(ctx context.Context, batch *writeBatch) error {
 	return nil
 }
 
+// isGrouped reports whether the oldest batch belongs to a [Group]. No other batch can.
+func (b *Buffer) isGrouped() bool {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	return len(b.batches) > 0 && b.batches[0].isGrouped()
+}
+
 func (b *Buffer) findOldest() *writeBatch {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -412,7 +430,7 @@ func (b *Buffer) findOldest() *writeBatch {
 }
 
 // run flushes batches as they are sealed, until the buffer is empty. The arguments are nil unless it takes over
-// from FlushInline: resumed is an attempt for the oldest batch that must be continued, and err the failure of
+// a claimed batch: resumed is an attempt for the oldest batch that must be continued, and err the failure of
 // one.
 func (b *Buffer) run(resumed Attempt, err error) {
 	for r := route.NewRetry(route.Forever); ; {
@@ -427,10 +445,10 @@ func (b *Buffer) run(resumed Attempt, err error) {
 		b.mu.Lock()
 		b.stranded = true
 		b.sealLocked()
+		b.mu.Unlock()
 
 		// A new delegation needs the file's create to be committed, and that commit is waiting for a grouped batch.
-		mayResume := !b.batches[0].isGrouped()
-		b.mu.Unlock()
+		mayResume := !b.isGrouped()
 
 		// Resume succeeds only if no other client has modified the file. Our data is then still the latest, so all
 		// unrecorded batches can be sent again, whether or not they had arrived. There is no time limit here: only
@@ -645,7 +663,7 @@ const (
 )
 
 // writeBatch is a set of buffered writes that are sent and recorded together. It is guarded by
-// Buffer.mu, and immutable once sealed.
+// Buffer.mu, and immutable once sealed, except for err.
 type writeBatch struct {
 	pages     map[int64]*bufpool.Buffer // by file offset / pageBytes
 	spans     spans.Set                 // the valid bytes

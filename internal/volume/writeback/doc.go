@@ -14,7 +14,8 @@
 //     never in flight together.
 //   - Whenever this client dies, size recovery includes neither a gap nor a part of an append. See writeBatch.send.
 //   - Writes are given up only if the cluster refuses them, a call has waited for the whole timeout, or the volume is
-//     closed. All later writes in the buffer go with them, and each handle's [Cursor] returns the error.
+//     closed. All later writes in the buffer go with them, and each handle's [Cursor] returns the error. A
+//     grouped batch outlasts the timeouts of calls, but not its delegation or the patience of [Group.Store].
 //
 // # Outline
 //
@@ -25,6 +26,6 @@
 //
 // The buffer of a small new file can join a [Group] instead of being flushed at its close.
 //
-// Buffer.mu guards a buffer's batches and flags, and precedes Table.mu, which guards only the map of buffers. Neither
-// is held during a call of the sink.
+// Buffer.mu guards a buffer's batches and flags, and precedes Table.mu, which guards only the map of buffers. Group.mu
+// precedes both. None is held during a call of the sink.
 package writeback

@@ -1,11 +1,11 @@
 package writeback
 
 import (
-	"cmp"
 	"context"
 	"sync"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -49,8 +49,8 @@ func NewGroup() *Group {
 // them itself. isFull then says whether a new group would help.
 func (g *Group) Add(b *Buffer, f *chunkio.File) (added, isFull bool) {
 	// The program will not learn of a failure from its close, so there must be no sign of one. The headroom rules out
-	// ENOSPC. It comes with the reply to an ordinary flush, so the first file of each group also proves that the target
-	// is working.
+	// ENOSPC. It comes with the reply to an ordinary flush since the group was opened, which also proves that the
+	// target is working.
 	target, headroom := f.FindHeadroom(g.opened)
 	limit := min(headroom/headroomShare, chunkio.MaxPiece)
 
@@ -67,7 +67,7 @@ func (g *Group) Add(b *Buffer, f *chunkio.File) (added, isFull bool) {
 	if batch.isGrouped() {
 		return true, false
 	}
-	if g.bytes[target]+batch.bytes() > limit {
+	if g.bytes[target]+batch.bytes() > limit || len(g.members[target]) == wire.MaxBatchWrites {
 		return false, g.bytes[target] > 0
 	}
 	batch.groupedAt = posix.TimeOf(time.Now())
@@ -77,9 +77,9 @@ func (g *Group) Add(b *Buffer, f *chunkio.File) (added, isFull bool) {
 }
 
 // Store ends the additions, and waits until all data is stored or discarded. It returns the errors of the files whose
-// data may be missing. Each time that the table's timeout passes, it discards the remaining data if mayGiveUp returns
-// true. It must be called only once.
-func (g *Group) Store(ctx context.Context, mayGiveUp func() bool) (lost map[posix.Ino]error) {
+// data may be missing. It discards the remaining data if ctx ends, or if mustGiveUp, which it polls, returns true. It
+// must be called only once.
+func (g *Group) Store(ctx context.Context, mustGiveUp func() bool) (lost map[posix.Ino]error) {
 	g.mu.Lock()
 	g.sealed = true
 	byTarget := g.members
@@ -87,17 +87,22 @@ func (g *Group) Store(ctx context.Context, mayGiveUp func() bool) (lost map[posi
 	g.mu.Unlock()
 
 	var all []member
+	var requests sync.WaitGroup
 	for target, members := range byTarget {
-		sendTogether(ctx, target, members)
+		requests.Go(func() { sendTogether(ctx, target, members) })
 		all = append(all, members...)
 	}
+	requests.Wait()
+
+	// No other caller discards a grouped batch, so one that outlived this call could be retried forever.
+	defer discardUnstored(all)
 
 	lost = map[posix.Ino]error{}
 	for _, m := range all {
 		err := wait.ErrTimeout
 		for err == wait.ErrTimeout {
-			err = wait.Within(ctx, m.batch.done, m.buffer.shared.timeout)
-			if err == wait.ErrTimeout && mayGiveUp() {
+			err = wait.Within(ctx, m.batch.done, timing.SessionTick)
+			if err == wait.ErrTimeout && mustGiveUp() {
 				discardUnstored(all)
 			}
 		}
@@ -105,13 +110,13 @@ func (g *Group) Store(ctx context.Context, mayGiveUp func() bool) (lost map[posi
 			err = m.batch.err
 		}
 		if err != nil {
-			lost[m.buffer.ino] = cmp.Or(lost[m.buffer.ino], err)
+			lost[m.buffer.ino] = err
 		}
 	}
 	return lost
 }
 
-// discardUnstored ends all stalled flushes at once, so that their timeouts do not add up.
+// discardUnstored gives up the batches that are still in their buffers.
 func discardUnstored(members []member) {
 	for _, m := range members {
 		if m.buffer.findOldest() == m.batch {
