@@ -4,9 +4,11 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"sort"
 	"sync"
+	"syscall"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -28,7 +30,7 @@ const maxBufferAge = time.Second
 
 var errFlushTimeout = route.Unavailable(errors.New("flush timed out"))
 
-var errGroupFenced = route.Unavailable(errors.New("the write delegation ended before the new file was committed"))
+var errGroupFenced = fmt.Errorf("%w: the session or the write delegation ended before the file was stored", syscall.EIO)
 
 // failAging keeps writes buffered beyond maxBufferAge, so that tests need not race with the timer.
 var failAging = failpoint.New("mount.buffer.age")
