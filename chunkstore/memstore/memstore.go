@@ -133,7 +133,10 @@ func (s *Store) updateInfo(c *chunk, stamp chunkmeta.Stamp) {
 	s.used += size - c.info.Bytes
 	c.info.Bytes = size
 	c.info.Version = stamp.Version
-	c.info.Mtime = cmp.Or(stamp.Mtime, posix.TimeOf(time.Now()))
+	c.info.Mtime = stamp.Mtime
+	if stamp.Mtime == 0 {
+		c.info.Mtime = posix.TimeOf(time.Now())
+	}
 	c.info.History = c.info.History.Merge(stamp.History).Truncate(c.info.Length)
 }
 

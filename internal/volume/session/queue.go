@@ -644,7 +644,8 @@ func (q *Queue) reportLostOp(cmd command.Command, reported map[posix.Ino]bool) e
 }
 
 // nextOps returns the operations for one command. It stops before one that must not be sent: after a
-// failure, a queued unlink or rename might remove the only copy of a file. And a file whose data is lost must not appear.
+// failure, a queued unlink or rename might remove the only copy of a file. And a file whose data is lost
+// must not appear.
 func (b *batch) nextOps(first int) []command.Op {
 	end := first
 	for ; end < len(b.ops) && (end == first || !slices.Contains(b.cuts, end)); end++ {
