@@ -197,6 +197,25 @@ func TestPrecedence(t *testing.T) {
 	}
 }
 
+// A Service may be named like any section or key.
+func TestServiceVariablesAreIgnored(t *testing.T) {
+	for _, name := range []string{"", "_NODE", "_METRICS_STORE", "_STORAGE_REPLICAS", "_NODE_0", "_CACHE_A_B_2"} {
+		var env []string
+		for _, rest := range []string{
+			"SERVICE_HOST=10.0.0.1", "SERVICE_PORT=80", "SERVICE_PORT_HTTP_2=80", "PORT=tcp://10.0.0.1:80",
+			"PORT_80_TCP=tcp://10.0.0.1:80", "PORT_80_TCP_PROTO=tcp", "PORT_53_UDP_PORT=53", "PORT_9_SCTP_ADDR=::1",
+		} {
+			env = append(env, "BENCHFS"+name+"_"+rest)
+		}
+		if _, err := config.Load(os.DevNull, env); err != nil {
+			t.Error(err)
+		}
+	}
+	if _, err := config.Load(os.DevNull, []string{"BENCHFS_METRICS_HTTP_PORT=80"}); err == nil {
+		t.Error("an unknown setting is accepted")
+	}
+}
+
 func TestDefaultFile(t *testing.T) {
 	t.Chdir(t.TempDir())
 	t.Setenv("STATE_DIRECTORY", "/var/lib/benchfs")

@@ -220,10 +220,12 @@ func recordPosition(lines map[string]int, doc []byte, section []string, e *unsta
 	return path
 }
 
-// platformEnvVar matches variables that container platforms inject, such as
-// BENCHFS_NODE_SERVICE_HOST and BENCHFS_NODE_PORT for a service named benchfs-node, and those with which
-// 'benchfs run' numbers its commands.
-var platformEnvVar = regexp.MustCompile(`^BENCHFS_([A-Z]+_(SERVICE|PORT)(_|$)|NODE_(RANK|COUNT)$)`)
+// platformEnvVar matches the variables that Kubernetes injects for a Service whose name begins with benchfs, such as
+// BENCHFS_METRICS_STORE_SERVICE_HOST and BENCHFS_NODE_PORT_80_TCP_ADDR. It also matches those with which 'benchfs run'
+// numbers its commands. It is applied to NAME=VALUE, since a misspelled setting can end in PORT too.
+var platformEnvVar = regexp.MustCompile(
+	`^\w*(_SERVICE_HOST=|_SERVICE_PORT[_=]|_PORT=(tcp|udp|sctp)://|_PORT_\d+_(TCP|UDP|SCTP))` +
+		`|^BENCHFS_NODE_(RANK|COUNT)=`)
 
 func (c *Config) readEnv(env []string) []configError {
 	var problems []configError
@@ -255,7 +257,7 @@ func (c *Config) readEnv(env []string) []configError {
 		// A misspelled setting must not be ignored, but clients and tools use the prefix too. So a variable is an
 		// error only if it names one of our sections, or is close to a real one.
 		suffix, ok := strings.CutPrefix(name, "BENCHFS_")
-		if !ok || platformEnvVar.MatchString(name) {
+		if !ok || platformEnvVar.MatchString(pair) {
 			continue
 		}
 		section, rest, _ := strings.Cut(strings.ToLower(suffix), "_")
