@@ -68,6 +68,9 @@ type Cache struct {
 	serial       atomic.Uint64                // of the latest blob
 	reads        *readhistory.History[uint64] // by serial
 
+	measureOnce sync.Once
+	keepFree    int64 // see chooseFreeSpace; set by measureOnce
+
 	borrowing sync.Mutex // keeps others from being admitted to the space that one has borrowed; precedes admitting
 
 	admitting sync.Mutex // guards promised, and precedes the locks below
@@ -107,9 +110,30 @@ func (c *Cache) measureRoom(announced int64) int64 {
 		return 0
 	}
 
+	c.measureOnce.Do(func() { c.keepFree = chooseFreeSpace(free, total) })
+	return min(free-c.keepFree-writing-announced, c.cfg.Limit()-c.bytes.Load())
+}
+
+// evictionPercents are the shares of free space below which a kubelet evicts pods by default: 15 % on the disk of its
+// images (imagefs.available), and 10 % on that of the pods' volumes (nodefs.available). The two are often one disk.
+var evictionPercents = []int64{15, 10}
+
+// chooseFreeSpace returns the bytes that the cache leaves free on a disk, given the disk's bytes while the cache is
+// empty.
+func chooseFreeSpace(free, total int64) int64 {
 	// Some space stays free for writers that do not call Reclaim, such as the Raft log. It is more than the margin
 	// at which a chunk store reports ENOSPC, so the cache stops growing first.
-	return min(free-min(total/12, 1<<30)-writing-announced, c.cfg.Limit()-c.bytes.Load())
+	least := min(total/12, 1<<30)
+
+	// The cache never takes a disk across a threshold. One that the disk has crossed already is evidently not enforced,
+	// and heeding it would leave a well-filled workstation without any cache.
+	for _, percent := range evictionPercents {
+		if threshold := total / 100 * percent; free > threshold {
+			// The rest is for what others write before the cache has yielded.
+			return max(threshold+min(total/100, (free-threshold)/2), least)
+		}
+	}
+	return least
 }
 
 // MakeRoom reports whether a blob of n bytes would be admitted, after evicting what must yield to it.

@@ -139,3 +139,16 @@ func TestHotBlobIsServedFromMemory(t *testing.T) {
 	}
 	expect(newBlob(1), 0)
 }
+
+func TestCacheCrossesNoEvictionThreshold(t *testing.T) {
+	const percent = 10 << 30
+	for free, want := range map[float64]float64{100: 16, 16: 15.5, 14: 11, 11: 10.5, 9: 0.1} {
+		total := int64(100 * percent)
+		c := New(Config{Limit: func() int64 { return total }, Free: func(string) (_, _ int64, _ error) {
+			return int64(free * percent), total, nil
+		}})
+		if left := int64(free*percent) - c.measureRoom(0); left != int64(want*percent) {
+			t.Errorf("of %v %%, the cache leaves %v %% free, want %v %%", free, float64(left)/percent, want)
+		}
+	}
+}
