@@ -47,6 +47,8 @@ func TestRunOnRestrictedSites(t *testing.T) {
 		t.Skip("needs libfuse 2's fusermount as fusermount-2")
 	}
 	const hideHelper = `mount --bind /dev/null $helper; `
+	const hideUser = `grep -v :x:1: /etc/passwd >passwd; mount --bind passwd /etc/passwd; `
+	const inOwnNamespaces = "unshare --map-root-user --mount"
 	for _, tt := range []struct{ name, restrict, advice string }{
 		{"libfuse 2, hidepid, no io_uring and low limits", hideHelper + `install -m 4755 ` + old + ` bin/fusermount
 			mount -t proc -o hidepid=2 proc /proc; printf %s "$DENY" >deny.py
@@ -56,6 +58,8 @@ func TestRunOnRestrictedSites(t *testing.T) {
 		{"no helper", hideHelper, "install the package fuse3"},
 		{"helper without setuid", `install -m 755 $helper bin/; ` + hideHelper, "bin/fusermount3 setuid root"},
 		{"no new privileges", `wrapper="setpriv --no-new-privs"`, "NoNewPrivileges"},
+		{"no passwd entry", hideUser, inOwnNamespaces},
+		{"no passwd entry, as advised", hideUser + "caps='" + inOwnNamespaces + "'", ""},
 		{"too few open files", `wrapper="prlimit --nofile=128"`, "raise nofile"},
 		{"closed device", `chmod 600 fuse`, "chmod 666 /dev/fuse"},
 	} {

@@ -3,6 +3,7 @@ package fusefs
 import (
 	"errors"
 	"os"
+	"strings"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -73,6 +74,12 @@ func findAdvice(cause error) string {
 	if set, _ := unix.PrctlRetInt(unix.PR_GET_NO_NEW_PRIVS, 0, 0, 0, 0); set == 1 {
 		return "This process may not run setuid programs. Ask an administrator to turn off NoNewPrivileges for it, " +
 			"or start it outside Apptainer or Enroot. " + grantCapability
+	}
+
+	// fusermount exits with the same status for every failure, and only it can tell whether LDAP knows the user.
+	if strings.Contains(cause.Error(), "could not determine username") {
+		return "fusermount needs an entry for your user ID in /etc/passwd. Add one, or put " +
+			"'unshare --map-root-user --mount' in front of 'benchfs run', which then needs no fusermount."
 	}
 	return ""
 }
