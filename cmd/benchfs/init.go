@@ -10,10 +10,9 @@ import (
 	"syscall"
 
 	"github.com/prometheus/procfs"
-)
 
-// exitSignalBase plus a signal's number is the status of a killed process, as in a shell.
-const exitSignalBase = 128
+	"github.com/benchfs/benchfs/internal/job/launch/process"
+)
 
 // runAsInit does the duties of a container's process 1. It runs this command line again as a child, forwards signals,
 // reaps orphans, and returns the child's exit status.
@@ -23,7 +22,8 @@ const exitSignalBase = 128
 func runAsInit() (int, error) {
 	// The handlers come before the child, so that no signal is missed. Exits have a channel of their own, since a
 	// burst of them would crowd out a SIGTERM. One pending notice covers any number of them.
-	signals := catchForwardedSignals()
+	signals := make(chan os.Signal, process.SignalBuffer)
+	process.CatchSignals(signals)
 	exits := make(chan os.Signal, 1)
 	signal.Notify(exits, syscall.SIGCHLD)
 
@@ -39,14 +39,20 @@ func runAsInit() (int, error) {
 	// Only this loop reaps, so an ID in awaited cannot have been reused when it is signaled.
 	awaited := []int{command}
 	code := -1
+	hasTerminal, _ := process.InspectTerminal()
 	for len(awaited) > 0 {
 		select {
 		case s := <-signals:
+			// A terminal sends these to the child too, and a second Ctrl-C would abort its stage-out.
+			if hasTerminal && process.IsKeyboardSignal(s) {
+				continue
+			}
 			for _, pid := range awaited {
 				_ = syscall.Kill(pid, s.(syscall.Signal)) // a child exists until it is reaped
 			}
 		case <-exits:
-			if c, ok := reapChildren()[command]; ok && code < 0 {
+			codes, _ := process.ReapChildren()
+			if c, ok := codes[command]; ok && code < 0 {
 				code = c
 			}
 
@@ -58,40 +64,6 @@ func runAsInit() (int, error) {
 		}
 	}
 	return code, nil
-}
-
-// catchForwardedSignals returns the signals that the command gets only if this process passes them on.
-func catchForwardedSignals() <-chan os.Signal {
-	forwarded := make(chan os.Signal, 8) // more than there are kinds
-	signal.Notify(forwarded, syscall.SIGTERM, syscall.SIGUSR1, syscall.SIGUSR2)
-	if !signal.Ignored(syscall.SIGHUP) { // a handler would undo nohup for the child
-		signal.Notify(forwarded, syscall.SIGHUP)
-	}
-
-	// A terminal sends these to the child too, and a second Ctrl-C would abort its stage-out.
-	fromKeyboard := forwarded
-	if tty, err := os.Open("/dev/tty"); err == nil {
-		_ = tty.Close()
-		fromKeyboard = make(chan os.Signal, 1)
-	}
-	signal.Notify(fromKeyboard, syscall.SIGINT, syscall.SIGQUIT)
-	return forwarded
-}
-
-// reapChildren returns the exit status of each child that has ended, by its ID. It does not wait.
-func reapChildren() map[int]int {
-	codes := map[int]int{}
-	for {
-		var status syscall.WaitStatus
-		switch pid, _ := syscall.Wait4(-1, &status, syscall.WNOHANG, nil); {
-		case pid <= 0:
-			return codes
-		case status.Signaled():
-			codes[pid] = exitSignalBase + int(status.Signal())
-		default:
-			codes[pid] = status.ExitStatus()
-		}
-	}
 }
 
 // listSuccessors returns the children of process 1 that continue the command's work, or may have until a moment ago.

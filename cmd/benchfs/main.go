@@ -11,6 +11,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/heap"
 	"github.com/benchfs/benchfs/internal/cli"
+	"github.com/benchfs/benchfs/internal/job/launch/process"
 )
 
 func main() {
@@ -20,6 +21,13 @@ func main() {
 			fmt.Fprintln(os.Stderr, "benchfs:", err)
 		}
 		os.Exit(code)
+	}
+	if process.IsReaper(os.Args) {
+		if err := process.RunReaper(os.Args); err != nil {
+			fmt.Fprintln(os.Stderr, "benchfs:", err)
+			os.Exit(1)
+		}
+		return
 	}
 	heap.TuneGC()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)

@@ -136,7 +136,7 @@ func (j *meteredJob) runAttempt(rounds int, terminates bool) (costs map[string]i
 			echo $n >latest; echo $n >>log; rm -rf c$((n - 2))
 		}
 		for i in $(seq %d); do save; benchfs drain wait; echo "at $i."; done
-		step saved; trap 'save; exit 9' TERM; kill $PPID; while :; do sleep 0.1 || :; done`, rounds))
+		step saved; trap 'save; exit 9' TERM; kill `+runPID+`; while :; do sleep 0.1 || :; done`, rounds))
 	j.awaitStep("started")
 	costs = map[string]int64{"requests of the start": int64(len(j.takeRequests()))}
 	j.proceed("started")

@@ -108,7 +108,7 @@ func testUndoAfterFailure(j *endingJob) {
 // The command exits with 0, and a round before the last one publishes what it has left.
 func testUndoAfterTermination(j *endingJob) {
 	j.runScript(interrupted, j.drainFlag()+" --grace 2m", `cd out; echo good >last; benchfs drain wait
-		trap '' TERM; kill $PPID; await "grep -q 'terminatin[g]' $H/log"; echo half >last; benchfs drain wait`)
+		trap '' TERM; kill `+runPID+`; await "grep -q 'terminatin[g]' $H/log"; echo half >last; benchfs drain wait`)
 	j.expectFiles("last=half")
 	j.expect("log", "To bring them back")
 	j.run(0, "benchfs drain undo --json "+j.dst)
@@ -240,7 +240,7 @@ func TestDrainUsageErrors(t *testing.T) {
 func TestDrainWaitAfterCoordinatorDied(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
-	j.runScript(-1, "--drain out:/out --grace 10m", `cd out; trap '' TERM; kill -9 $PPID
+	j.runScript(-1, "--drain out:/out --grace 10m", `cd out; trap '' TERM; kill -9 `+runPID+`
 		fails "the job is ending" benchfs drain wait; echo released >f`)
 	j.await("all processes to end", func() bool { return len(j.findProcesses("")) == 0 })
 	j.expect("out/f", "released")
@@ -259,7 +259,7 @@ func TestDrainPatchesAfterCoordinatorDied(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
 	j.runScript(-1, "--drain out:/out --grace 10m", `cd out; trap '' TERM; exec 3>large; yes | head -c 9M >&3
-		benchfs drain wait; stat -c %i $H/out/large >$H/inode; kill -9 $PPID; echo appended >&3`)
+		benchfs drain wait; stat -c %i $H/out/large >$H/inode; kill -9 `+runPID+`; echo appended >&3`)
 	j.await("all processes to end", func() bool { return len(j.findProcesses("")) == 0 })
 	j.run(0, `sh -c 'tail -n 1 out/large | grep -x appended && stat -c %i out/large | cmp - inode'`)
 }

@@ -75,13 +75,25 @@ func TestRunAwaitsBackgroundWriter(t *testing.T) {
 }
 
 // Setting a process title overwrites the environment. Neither process has used the mount when the command exits.
-func TestRunAwaitsAndKillsItsProcessGroup(t *testing.T) {
+func TestRunAwaitsAndKillsItsDescendants(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t) // checks that no process remains
 	j.run(0, `benchfs run --mount fs --stage-out out --linger 1m -- sh -ec '
-		env -i sh -ec "touch begun; sleep 1.5; echo late >fs/b" & until [ -e begun ]; do sleep 0.05; done'`)
+		setsid env -i sh -ec "touch begun; sleep 1.5; echo late >fs/b" & until [ -e begun ]; do sleep 0.05; done'`)
 	j.expect("out/b", "late")
-	j.run(0, `benchfs run --mount fs -- sh -c 'env -i TMPDIR=$TMPDIR sleep 600 &'`)
+	j.run(0, `benchfs run --mount fs -- sh -c 'setsid env -i TMPDIR=$TMPDIR sleep 600 &'`)
+}
+
+func TestRunWarnsOfMountInSchedulersTempDir(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	sh(t, j.dir, "mkdir 4711.1.all.q")
+	for mount, want := range map[string]bool{"4711.1.all.q/fs": true, "fs": false} {
+		out := j.run(0, "env JOB_ID=4711 TMPDIR=$PWD/4711.1.all.q benchfs run --mount "+mount+" -- true")
+		if strings.Contains(out, "removing $TMPDIR") != want {
+			t.Errorf("--mount %s: want a warning: %t\n%s", mount, want, out)
+		}
+	}
 }
 
 func TestRunNamesUnfinishedFile(t *testing.T) {

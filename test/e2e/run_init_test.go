@@ -19,7 +19,7 @@ func TestRunAsProcessOne(t *testing.T) {
 	}{
 		{"an orphan is reaped", `orphan=$(sleep 0.1 & echo $!); while [ -e /proc/$orphan ]; do sleep 0.1; done`, 0},
 		{"signals arrive", `trap 'kill 1' USR1; trap 'exit 7' TERM; kill -USR1 1; while :; do sleep .1 || :; done`, 7},
-		{"the agent outlives a killed run", `kill -KILL $PPID; exec sleep infinity`, 137},
+		{"the agent outlives a killed run", `kill -KILL ` + runPID + `; exec sleep infinity`, 137},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			cmd := exec.Command("timeout", "--signal=KILL", "120", "unshare", "--pid", "--kill-child", "--mount-proc",
@@ -42,4 +42,32 @@ func TestProcessOneLeavesTheJobsMount(t *testing.T) {
 	t.Parallel()
 	sh(t, t.TempDir(), "mkdir fs; timeout --signal=KILL 60 unshare --pid --kill-child --mount-proc "+
 		Build(t)+"/benchfs run --nodes=1 -- "+Build(t)+"/benchfs mount fs")
+}
+
+// Each container is killed with all its processes, and the next one finds the same scratch directory.
+func TestRestartedContainerRemovesItsScratchData(t *testing.T) {
+	sandbox.NeedRoot(t, "create namespaces")
+	t.Parallel()
+	sh(t, t.TempDir(), `mkdir scratch
+		run_and_kill() {
+			rm -f started
+			unshare --pid --kill-child --mount-proc `+Build(t)+`/benchfs run --nodes=1 --scratch scratch -- \
+				sh -ec 'touch started; exec sleep 120' "$1" &
+			until [ -e started ]; do kill -0 $!; sleep 0.1; done
+			kill -KILL $(pgrep -P $!)
+			wait $! || true
+		}
+		run_and_kill another-job
+		other=$(ls scratch)
+		run_and_kill job
+		run_and_kill job
+		test -d "scratch/$other"
+		test "$(ls scratch | wc -l)" = 2
+
+		# This job fails to stage out, and tells its user to salvage the data.
+		for i in 1 2; do
+			unshare --pid --kill-child --mount-proc `+Build(t)+`/benchfs run --nodes=1 --scratch scratch \
+				--stage-out out:/missing -- benchfs mkdir /results || true
+		done
+		test "$(ls scratch | wc -l)" = 4`)
 }

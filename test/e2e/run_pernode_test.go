@@ -115,7 +115,7 @@ func (j *perNodeJob) expectClean() {
 }
 
 // The hosts have the same name, which does not resolve. The launcher passes a descriptor, as MPICH does. Rank 2
-// leaves a writer that only its process group reveals.
+// leaves a writer that only its ancestry reveals.
 func TestRunPerNode(t *testing.T) {
 	j := newPerNodeJob(t)
 	for _, h := range j.Hosts {
@@ -124,7 +124,8 @@ func TestRunPerNode(t *testing.T) {
 	all := j.startAll(withSecret + `exec 3>>pmi; PMI_RANK=$NODE_RANK PMI_SIZE=3 MASTER_ADDR=h1 \
 		exec benchfs run --scratch $SCRATCH --mount $TMPDIR/fs --drain out:/ --report job.html -- sh -ec '
 		cd $BENCHFS_MOUNT; echo saved >$BENCHFS_NODE_RANK; until [ -s 0 -a -s 1 -a -s 2 ]; do sleep 0.05; done
-		for p in $(pgrep "^benchfs"); do [ $p = $PPID ] || ! ls -l /proc/$p/fd | grep /pmi$ || exit 9; done
+		for p in $(pgrep "^benchfs"); do
+			[ $p = $PPID -o $p = ` + runPID + ` ] || ! ls -l /proc/$p/fd | grep /pmi$ || exit 9; done
 		echo $PMI_RANK/$BENCHFS_NODE_COUNT at $BENCHFS_MASTER_ADDR >&3; benchfs drain wait
 		[ $PMI_RANK != 2 ] || exec env -i sh -ec "cd /; sleep 0.5; echo saved >$BENCHFS_MOUNT/3" &'`)
 	j.expectExit(0, "", all...)
@@ -159,7 +160,7 @@ func TestRunPerNodeSavesAfterInterrupts(t *testing.T) {
 	j.expectExit(interrupted, "", j.startAll(byDirectory+`--stage-out out:/ -- sh -ec 'trap "" INT TERM
 		cd $BENCHFS_MOUNT
 		echo saved >$NODE_RANK; until [ -s 0 -a -s 1 -a -s 2 ]; do sleep 0.05; done
-		for i in 1 2 3 4; do kill -INT $PPID; sleep 0.05; done'`)...)
+		for i in 1 2 3 4; do kill -INT `+runPID+`; sleep 0.05; done'`)...)
 	j.expectSaved(0, 1, 2)
 }
 
@@ -341,6 +342,22 @@ func TestRunPerNodeReplacement(t *testing.T) {
 			j.expectSaved(0, 1, 2)
 		})
 	}
+}
+
+// Only the evicted instance exits. The others start over, and meet its replacement.
+func TestRunPerNodeRestarts(t *testing.T) {
+	j := newPerNodeJob(t)
+	const line = byAddress + `--max-restarts 1 --drain out:/ -- sh -ec 'cd $BENCHFS_MOUNT
+		if [ -e $NODE_RANK ]; then exit; fi
+		echo saved >$NODE_RANK; until [ -s 0 -a -s 1 -a -s 2 ]; do sleep 0.05; done
+		if [ $NODE_RANK = 2 ]; then kill ` + runPID + `; fi
+		exec sleep 600'`
+	j.startAll(line)
+	j.expectExit(interrupted, "", 2)
+	j.expectExit(0, "", j.start(2, 2, line))
+	j.expectExit(0, "restart 1 of at most 1", 0, 1)
+	j.expectSaved(0, 1, 2)
+	j.expectClean()
 }
 
 // The other nodes are a majority, but must not take over a job whose results have arrived.

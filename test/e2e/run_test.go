@@ -25,6 +25,9 @@ type localJob struct {
 	cmd *exec.Cmd
 }
 
+// runPID is how a job's shell finds the process ID of 'benchfs run'. The shell's own parent is the reaper.
+const runPID = `$(cut -d" " -f4 /proc/$PPID/stat)`
+
 func newLocalJob(t *testing.T) *localJob {
 	t.Parallel()
 	j := &localJob{t: t, dir: t.TempDir()}

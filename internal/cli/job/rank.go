@@ -22,6 +22,8 @@ func (v *runCmd) addRankFlags(cmd *cobra.Command) {
 	f.Var((*pathFlag)(&v.rendezvous), "rendezvous",
 		"`PLACE` where the instances meet: HOST[:PORT] of rank 0, or the path of a shared directory")
 	f.DurationVar(&v.job.JoinTimeout, "join-timeout", joinTimeout, "how long the instances wait for each other")
+	f.IntVar(&v.job.MaxRestarts, "max-restarts", 0,
+		"start over up to `N` times instead of exiting with 75, as when another instance is evicted")
 	cmd.MarkFlagsMutuallyExclusive("hosts", "node-rank")
 	cmd.MarkFlagsMutuallyExclusive("hosts", "rendezvous")
 }
@@ -63,6 +65,10 @@ func (v *runCmd) findNodes() (err error) {
 		if err != nil {
 			return app.AsUsage(err)
 		}
+	}
+
+	if j.MaxRestarts > 0 && (j.Rank == nil || j.Salvage != "") {
+		return app.Usagef("--max-restarts needs one instance per node, and does not apply to --salvage")
 	}
 
 	// An instance has only its own node. But the one task of an interactive step may use the whole Slurm job.

@@ -198,7 +198,9 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 	}
 
 	if j.HasInstances() {
-		v.Code = j.RunInstance(ctx, v.Report)
+		code, err := j.WithRestarts(func() int { return j.RunInstance(ctx, v.Report) })
+		v.Report(err)
+		v.Code = code
 		return nil
 	}
 
@@ -267,6 +269,8 @@ func (v *runCmd) validate() error {
 		return app.Usagef("--outage-timeout: %v is not between 5s and 24h", j.Outage)
 	case j.JoinTimeout <= 0:
 		return app.Usagef("--join-timeout must be positive")
+	case j.MaxRestarts < 0:
+		return app.Usagef("--max-restarts: %d is negative", j.MaxRestarts)
 	case j.Linger < 0:
 		return app.Usagef("--linger: %v is negative", j.Linger)
 	case v.Servers != nil:

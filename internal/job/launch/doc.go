@@ -10,7 +10,8 @@
 //
 // # The processes
 //
-//	coordinator   'benchfs run' or 'up', on the launching host (type group); runs the command
+//	coordinator   'benchfs run' or 'up', on the launching host (type group)
+//	  reaper      the parent of the command, and of its orphans (package process)
 //	  launcher    one srun for all nodes (package spawn), or one ssh for each; absent for local nodes
 //	    agent     serves the coordinator's requests (package agent)
 //	      daemon  benchfsd; restarted if it exits

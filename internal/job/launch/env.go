@@ -18,6 +18,9 @@ var clientEnv = []string{
 	"BENCHFS_SERVER", "BENCHFS_MOUNT", control.SecretEnv, "BENCHFS_TLS_CERT", "BENCHFS_TLS_KEY", "BENCHFS_TLS_CA",
 }
 
+// instanceEnv lists the variables that belong to this process, and must reach neither other nodes nor nested jobs.
+var instanceEnv = []string{control.InstanceEnv, restartsEnv}
+
 func isIn(names []string, entry string) bool {
 	name, _, _ := strings.Cut(entry, "=")
 	return slices.Contains(names, name)
@@ -47,7 +50,7 @@ func setSettings(p *control.Plan, settings *config.Config, nodes int) error {
 
 	// The settings travel in the plan, where flags may have overridden them. The variables of clients may be those
 	// of another cluster. All other variables of BenchFS are passed on.
-	omitted := slices.Concat(clientEnv, settings.ListSetVariables())
+	omitted := slices.Concat(clientEnv, instanceEnv, settings.ListSetVariables())
 	for _, entry := range os.Environ() {
 		if strings.HasPrefix(entry, "BENCHFS_") && !isIn(omitted, entry) {
 			p.Env = append(p.Env, entry)

@@ -22,6 +22,7 @@ type execution struct {
 	outputs    *outputs
 	background *background
 	salvage    control.SalvageAdvice
+	leftovers  *process.Descendants // of the command; nil if instances run it, since those kill their own
 
 	endWait context.CancelFunc // for the processes that the command has left
 	abort   context.CancelFunc
@@ -48,18 +49,21 @@ func (e *execution) run(signals <-chan os.Signal) (status int, _ error) {
 	e.update((*lifecycle).startCommand)
 	record := jobreport.Job{Command: j.Command, Start: time.Now()}
 	var grace time.Duration
-	var leftovers process.Group
+	var listLeftovers func() []string
 	var commandErr error
 	switch m := j.instances; {
 	case len(j.Command) == 0:
 	case m != nil:
 		order := rendezvous.RunOrder{Env: j.listVariables(g), Salvage: e.salvage.Repeat}
 		record.ExitCode, grace = m.RunCommands(g.mounts, g.isWhole, order, signals, e.stop)
-		leftovers.ListRemote = m.ListLeftovers
+		listLeftovers = m.ListLeftovers
 	default:
-		cmd := j.newCommand(j.listVariables(g))
-		record.ExitCode, grace, commandErr = process.RunCommand(cmd, signals, j.Grace, e.stop)
-		leftovers = j.findGroup(cmd)
+		var result process.Result
+		result, commandErr = j.runCommand(j.listVariables(g), signals, e.stop)
+		record.ExitCode = result.Code
+		grace = result.Grace
+		e.leftovers = result.Leftovers
+		listLeftovers = e.leftovers.Describe
 	}
 	record.End = time.Now()
 
@@ -79,7 +83,7 @@ func (e *execution) run(signals <-chan os.Signal) (status int, _ error) {
 
 	// The background work ends after this wait, so that the drain keeps saving what the leftovers write.
 	s := newFinalizer(g, j.StageOut)
-	s.command = leftovers
+	s.listLeftovers = listLeftovers
 	s.awaitWriters(waiting, patience)
 	e.update((*lifecycle).beginSaving)
 	e.background.finish(finishing, &record)
@@ -191,7 +195,7 @@ func (e *execution) finish(ctx context.Context, s *finalizer, record jobreport.J
 	}
 
 	// Leftover processes must be dead before the unmount, or they would write to the directory underneath.
-	s.command.Kill()
+	e.leftovers.Kill()
 	if len(j.StageOut) > 0 && !salvageable {
 		g.preventTakeover(ctx, j.Outage)
 	}

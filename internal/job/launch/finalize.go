@@ -53,7 +53,9 @@ type finalizer struct {
 	specs   []stage.Spec // of stage-out
 	endings map[*node]*ending
 	start   time.Time
-	command process.Group
+
+	listLeftovers func() []string // describes the descendants of the command; nil if this process has run none
+	leftovers     []string        // its last result
 }
 
 func newFinalizer(g *group, specs []stage.Spec) *finalizer {
@@ -85,8 +87,10 @@ func (s *finalizer) awaitWriters(ctx context.Context, timeout time.Duration) {
 		// running.
 		_ = visitAll(s.g.nodes, requestTimeout, s.inspect) // finalize reports a lost node
 
-		// The command's process group is on this host, which may have no agent to report it.
-		s.command.Refresh()
+		// The command's descendants are on this host, which may have no agent to report them.
+		if s.listLeftovers != nil {
+			s.leftovers = s.listLeftovers()
+		}
 		busy := s.listBusy()
 		if len(busy) == 0 {
 			return
@@ -135,9 +139,9 @@ func (s *finalizer) listBusy() (busy []string) {
 		}
 	}
 
-	// The agents usually find the members of the command's process group too, which must not be listed twice.
+	// The agents usually find the command's descendants too, which must not be listed twice.
 	if len(busy) == 0 {
-		return s.command.Describe()
+		return s.leftovers
 	}
 	return busy
 }
@@ -254,9 +258,9 @@ func (s *finalizer) assess() *verdict {
 		assessLosses(v, n.Node, s.endings[n])
 	}
 
-	// As in listBusy, the command's process group is named only if no agent has reported leftover processes.
-	if left := s.command.Describe(); left != nil && v.warnings == nil {
-		v.warnings = append(v.warnings, "no longer waiting for "+abbreviate(left))
+	// As in listBusy, the command's descendants are named only if no agent has reported leftover processes.
+	if s.leftovers != nil && v.warnings == nil {
+		v.warnings = append(v.warnings, "no longer waiting for "+abbreviate(s.leftovers))
 	}
 	return v
 }

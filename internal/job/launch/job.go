@@ -68,6 +68,7 @@ type Job struct {
 	Rank        *rendezvous.Rank  // nil unless the job is started once per node
 	Flags       map[string]string // on which the instances must agree, by name
 	JoinTimeout time.Duration     // for the instances to arrive
+	MaxRestarts int               // see [Job.WithRestarts]
 
 	sources   []*attach.Attachment // for each element of Attach
 	instances *rendezvous.Server   // set on rank 0 by RunInstance
@@ -169,25 +170,16 @@ func (j *Job) newLifecycle() lifecycle {
 // catchSignals returns the signals that are meant for the command, and a context that a hangup cancels too.
 func catchSignals(ctx context.Context) (context.Context, chan os.Signal, context.CancelFunc) {
 	// Signals are caught from the start, so that one that arrives just before the command runs is queued for it
-	// instead of being lost. The buffer has space for more than one of each kind.
-	signals := make(chan os.Signal, 8)
-
-	// SIGUSR1 and SIGUSR2 are caught only to be forwarded. The handlers are never removed, so that a late signal
-	// cannot kill this process during its cleanup.
-	signal.Notify(signals, syscall.SIGINT, syscall.SIGTERM, syscall.SIGUSR1, syscall.SIGUSR2)
+	// instead of being lost.
+	signals := make(chan os.Signal, process.SignalBuffer)
+	process.CatchSignals(signals)
 
 	// A closed log, as in 'benchfs run 2>&1 | head', must not kill this process before stage-out. signal.Ignore
 	// would do that too, but the command would inherit it.
 	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
 
-	// A hangup ends the job like SIGTERM, except under nohup, which a handler would undo.
-	if signal.Ignored(syscall.SIGHUP) {
-		return ctx, signals, func() {}
-	}
-	signal.Notify(signals, syscall.SIGHUP)
-
-	// The channel is read only once the command runs. Until then, a hangup must cancel the start through ctx.
-	ctx, stop := signal.NotifyContext(ctx, syscall.SIGHUP)
+	// The channel is read only once the command runs. Until then, a stop signal must cancel the start through ctx.
+	ctx, stop := signal.NotifyContext(ctx, process.ListStopSignals()...)
 	return ctx, signals, stop
 }
 
@@ -195,6 +187,7 @@ func catchSignals(ctx context.Context) (context.Context, chan os.Signal, context
 func (j *Job) prepare(ctx context.Context) (p control.Plan, err error) {
 	p.SSH = j.Allocation.UsesSSH()
 	p.Drains = j.hasDrain()
+	p.CommandLine = hashCommandLine()
 
 	// The random part separates several runs in one Slurm job, and keeps other users from creating the directory
 	// first.
@@ -429,14 +422,17 @@ func (j *Job) listVariables(g *group) []string {
 	return env
 }
 
-// findGroup returns the process group of a command that has ended.
-func (j *Job) findGroup(cmd *exec.Cmd) process.Group {
-	// Without a mount, leftover processes have no directory underneath to write to, so their group is neither awaited
-	// nor killed.
-	if j.Mount == "" || cmd.Process == nil {
-		return process.Group{}
+// runCommand is [process.RunCommand] for the job's command, with variables added to its environment.
+func (j *Job) runCommand(variables []string, signals <-chan os.Signal, onStop func()) (process.Result, error) {
+	result, err := process.RunCommand(j.Program, j.newCommand(variables), signals, j.Grace, onStop)
+
+	// Without a mount, leftover processes have no directory underneath to write to, so they are neither awaited nor
+	// killed here.
+	if j.Mount == "" {
+		result.Leftovers.Release()
+		result.Leftovers = nil
 	}
-	return process.Group{ID: cmd.Process.Pid}
+	return result, err
 }
 
 func (j *Job) newCommand(variables []string) *exec.Cmd {
@@ -444,7 +440,7 @@ func (j *Job) newCommand(variables []string) *exec.Cmd {
 
 	// The user's shell may be set up for another cluster, whose certificates would conflict with this one's secret.
 	// The instances' secret often serves later jobs too, and many commands log their environment.
-	hidden := append([]string{rendezvous.JobSecretEnv}, clientEnv...)
+	hidden := slices.Concat([]string{rendezvous.JobSecretEnv}, clientEnv, instanceEnv)
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool { return isIn(hidden, entry) })
 	cmd.Env = append(cmd.Env, variables...)
 
@@ -494,7 +490,7 @@ func (j *Job) RunInstance(ctx context.Context, report func(error)) int {
 	}
 	config := &rendezvous.Config{
 		Rank: j.Rank, Program: j.Program, Interface: j.Allocation.Interface, Salvage: j.Salvage, Flags: j.Flags,
-		HasCommand: len(j.Command) > 0, CheckCommand: j.checkCommand, NewCommand: j.newCommand, FindGroup: j.findGroup,
+		HasCommand: len(j.Command) > 0, CheckCommand: j.checkCommand, RunCommand: j.runCommand,
 		Timeout: j.Timeout, JoinTimeout: j.JoinTimeout, Grace: j.Grace, Outage: j.Outage, Log: j.Log,
 	}
 	config.Coordinate = func(ctx context.Context, m *rendezvous.Server, node string) (int, error) {

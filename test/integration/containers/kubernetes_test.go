@@ -39,6 +39,11 @@ func (s site) startPods(binds map[string]string, args ...string) job {
 	pod := m.Spec.Template.Spec
 	spec := pod.Containers[0]
 
+	// Nothing replaces a container here. Package kubernetes tests the restarts.
+	spec.Command = slices.DeleteFunc(spec.Command, func(s string) bool {
+		return strings.HasPrefix(s, "--max-restarts")
+	})
+
 	for i, h := range s.Hosts {
 		c := container{
 			hostname: fmt.Sprint(m.Metadata.Name, "-", i),
@@ -89,7 +94,7 @@ func TestPods(t *testing.T) {
 		{"an agent is killed", drained + onLast + "kill -KILL " + agent + idle, false},
 		{"a mount is killed", drained + onLast + "kill -KILL " + mount + idle, false},
 		{"one pod is evicted", onLast + "kill 1" + idle, false},
-		{"the first run is killed", onFirst + "kill -KILL $PPID" + idle, false},
+		{"the first run is killed", onFirst + `kill -KILL $(cut -d" " -f4 /proc/$PPID/stat)` + idle, false},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			s := site{s.Site, t}

@@ -514,6 +514,10 @@ func (a *agent) stop(r control.StopRequest) error {
 
 		a.updateState(func(s *control.NodeState) { s.Stop = &r })
 
+		if r.Keep {
+			_ = a.dir.SaveAttempt(true) // on a full disk the file ends up empty, which protects the data too
+		}
+
 		// No error ends the cleanup, since whatever is skipped would stay on the node.
 		// The mount goes before the daemon, so that no task is left waiting for a cluster that is gone. It is
 		// killed without a flush: if its changes are wanted, it has been finalized by now.

@@ -13,9 +13,18 @@ import (
 )
 
 func (a *agent) surveyHost(ctx context.Context, _ control.None) (control.Survey, error) {
+	// This comes first, so that the drives are measured without that data.
+	removed, removeErr := a.dir.RemoveEarlierAttempts()
+
 	links, err := hardware.ListLinks()
 	s := control.Survey{Links: links, InRAM: a.dir.IsInMemory(), Kept: a.dir.FindKept(ctx)}
 	s.Drives, s.Notes = a.dir.SurveyDrives()
+	for _, dir := range removed {
+		s.Notes = append(s.Notes, "removed "+dir+", the scratch data from before this job's restart")
+	}
+	if removeErr != nil {
+		s.Notes = append(s.Notes, fmt.Sprintf("warning: scratch data from before the restart is left: %v", removeErr))
+	}
 	if err != nil {
 		s.Notes = append(s.Notes, fmt.Sprintf("warning: a faster network may go unused: %v", err))
 	}

@@ -96,6 +96,12 @@ func (f taskFinder) inspect(stat procfs.ProcStat, inNewSession bool) (t control.
 		return t, false
 	}
 
+	// The command's parent would pass for a shell that writes through its children.
+	line, _ := os.ReadFile(dir + "/cmdline")
+	if process.IsReaper(strings.Split(strings.TrimSuffix(string(line), "\x00"), "\x00")) {
+		return t, false
+	}
+
 	t = control.Task{PID: stat.PID, Name: stat.Comm}
 	t.Wrote, t.Passive = f.findLastFile(stat, inNewSession)
 
@@ -129,7 +135,6 @@ func (f taskFinder) inspect(stat procfs.ProcStat, inNewSession bool) (t control.
 
 	// It may also have yet to write. A new session that refers to the mount is probably the job's, and is waited
 	// for.
-	line, _ := os.ReadFile(dir + "/cmdline")
 	cwd, _ := os.Readlink(dir + "/cwd")
 
 	// The slashes make the mount point itself match as a working directory, but not a sibling with a longer name.

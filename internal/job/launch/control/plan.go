@@ -18,10 +18,14 @@ const (
 	ModeService             // a new or existing directory; the daemon outlives the agent
 )
 
+// InstanceEnv names a 'benchfs run' across its restarts. The agents that it starts on its own host inherit it.
+const InstanceEnv = "BENCHFS_INSTANCE_ID"
+
 // Plan is what the coordinator sends to an agent's standard input. It is the only message that
 // contains secrets.
 type Plan struct {
 	Description string // names the job in the messages of other jobs
+	CommandLine string // a hash of the coordinator's arguments, environment and working directory
 
 	Version    string
 	Mode       Mode

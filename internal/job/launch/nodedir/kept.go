@@ -25,6 +25,14 @@ var jobDirPattern = regexp.MustCompile(`^benchfs-(.*-)?[a-z2-7]{10}$`)
 func (d *Dir) FindKept(ctx context.Context) (kept []control.KeptDir) {
 	ctx, cancel := context.WithTimeout(ctx, measureTimeout)
 	defer cancel()
+	for _, node := range d.listKeptNodes() {
+		kept = append(kept, measureKept(ctx, node))
+	}
+	return kept
+}
+
+// listKeptNodes returns the nodes' directories of this user's dead jobs.
+func (d *Dir) listKeptNodes() (nodes []string) {
 	for _, own := range append([]string{d.Plan.Dir}, d.Plan.ExtraDirs...) {
 		// A shared file system may not show the locks of other hosts, whose running jobs would then seem dead.
 		scratch := filepath.Dir(own)
@@ -37,12 +45,10 @@ func (d *Dir) FindKept(ctx context.Context) (kept []control.KeptDir) {
 			if dir == own || !jobDirPattern.MatchString(e.Name()) || checkPrivateDir(dir) != nil {
 				continue
 			}
-			for _, node := range listDeadNodes(dir) {
-				kept = append(kept, measureKept(ctx, node))
-			}
+			nodes = append(nodes, listDeadNodes(dir)...)
 		}
 	}
-	return kept
+	return nodes
 }
 
 // listDeadNodes returns the nodes' directories in that of a job, or nil if any is in use.

@@ -82,7 +82,7 @@ func Open(p control.Plan) (_ *Dir, err error) {
 	if err = SaveSecret(p.SecretFile, p.Secret); err == nil && p.Mode == control.ModeJob {
 		mark := filepath.Join(d.Path, JobMarkName)
 		if _, err = os.Stat(mark); err != nil {
-			err = os.WriteFile(mark, nil, 0o600)
+			err = errors.Join(d.SaveAttempt(false), os.WriteFile(mark, nil, 0o600))
 		}
 	}
 	if err != nil {

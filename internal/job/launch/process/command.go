@@ -2,10 +2,9 @@ package process
 
 import (
 	"errors"
-	"io/fs"
 	"os"
 	"os/exec"
-	"runtime"
+	"sync"
 	"syscall"
 	"time"
 
@@ -27,113 +26,87 @@ const ExitInterrupted = 75
 // shorter than timing.PollInterval because such waits are brief, and delay the end of the job.
 const ExitPollInterval = 10 * time.Millisecond
 
-// RunCommand runs cmd on this process's standard streams and returns its exit code. It forwards
-// signals. After the first that asks for termination, it calls onStop and kills the command once
-// grace has passed; left is the part of grace that then remains. A command that dies of SIGTERM counts as
-// terminated too.
+// Result is how a command has ended.
+type Result struct {
+	Code      int           // its exit status, as a shell would report it
+	Grace     time.Duration // what remains of the grace period; 0 unless the command was stopped
+	Leftovers *Descendants  // what it has left running
+}
+
+// RunCommand runs cmd on this process's standard streams, below a reaper that it starts from program. It forwards
+// signals. After the first stop signal, it calls onStop, and kills the command and its descendants once grace has
+// passed. A command that dies of SIGTERM counts as stopped too. The result is valid even with an error, which means
+// that the command could not be run to its end.
 func RunCommand(
-	cmd *exec.Cmd, signals <-chan os.Signal, grace time.Duration, onStop func(),
-) (code int, left time.Duration, err error) {
-	// Pdeathsig ends the command if this process is killed, so that an agent can stage out. The kernel sends it
-	// when the parent thread exits, so that thread must stay this goroutine's until the command has ended.
-	runtime.LockOSThread()
-	defer runtime.UnlockOSThread()
-
-	// With a terminal, the command must stay in this process group to read from it, and receives
-	// Ctrl-C directly. Otherwise a group of its own lets signals reach its children.
-	terminal, foreground := InspectTerminal()
-	cmd.Stdin = os.Stdin
-	cmd.Stdout = os.Stdout
-	cmd.Stderr = os.Stderr
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: !terminal, Pdeathsig: syscall.SIGTERM}
-	if err := startAsOOMVictim(cmd); errors.Is(err, exec.ErrNotFound) || errors.Is(err, fs.ErrNotExist) {
-		return ExitNotFound, 0, err
-	} else if err != nil {
-		return ExitNotExecutable, 0, err
+	program string, cmd *exec.Cmd, signals <-chan os.Signal, grace time.Duration, onStop func(),
+) (Result, error) {
+	if cmd.Err != nil {
+		return Result{Code: ExitNotFound}, cmd.Err
 	}
-
-	send := func(s os.Signal) {
-		if terminal {
-			_ = cmd.Process.Signal(s) // it may have exited
-		} else {
-			_ = syscall.Kill(-cmd.Process.Pid, s.(syscall.Signal))
-		}
+	all, err := startReaper(program, cmd)
+	if err != nil {
+		return Result{Code: ExitNotExecutable}, err
 	}
+	exited := make(chan exitReport, 1)
+	go func() { exited <- all.awaitCommand() }()
 
-	exited := make(chan error, 1)
-	go func() { exited <- cmd.Wait() }()
+	// Only the first signal starts the grace period. A scheduler repeats SIGTERM, and each extension would come out of
+	// the time that is left for stage-out.
 	var deadline time.Time
 	var expired <-chan time.Time
+	beginGrace := sync.OnceFunc(func() {
+		deadline = time.Now().Add(grace)
+		expired = time.After(grace)
+		onStop()
+	})
+
+	_, foreground := InspectTerminal()
 	for {
 		select {
 		case s := <-signals:
 			// The terminal has sent this to the command too. Forwarding would double it, and for a shell or a
 			// debugger Ctrl-C does not mean that the job should end.
-			if s == syscall.SIGINT && foreground {
+			if IsKeyboardSignal(s) && foreground {
 				continue
 			}
 
-			// Only the first signal starts the grace period. A scheduler repeats SIGTERM, and each extension would
-			// come out of the time that is left for stage-out.
-			// SIGUSR1 and SIGUSR2 are only passed on, since jobs use them to request a checkpoint and then
-			// continue.
-			if IsStopSignal(s) && expired == nil {
-				deadline = time.Now().Add(grace)
-				expired = time.After(grace)
-				onStop()
+			// Other signals are only passed on, since jobs use them to request a checkpoint and then continue.
+			if IsStopSignal(s) {
+				beginGrace()
 			}
-			send(s)
+			all.send(s)
 		case <-expired:
-			send(syscall.SIGKILL)
-		case err := <-exited:
-			// An unsuccessful exit is the command's result, and no error of ours. Only a failure of the wait itself
-			// is one.
-			if cmd.ProcessState == nil {
-				return 1, 0, err
-			}
-
+			all.send(syscall.SIGKILL)
+		case exit := <-exited:
 			// A scheduler signals all processes, and may reach the command before this one. A shell then dies at
 			// once while its children are still saving their state. They get the same grace as if the signal had
 			// come through here, or stage-out would miss what they write.
-			if expired == nil && ExitCode(cmd.ProcessState) == ExitSignalBase+int(syscall.SIGTERM) {
-				deadline = time.Now().Add(grace)
-				expired = time.After(grace)
-				onStop()
+			if exit.Code == ExitSignalBase+int(syscall.SIGTERM) {
+				beginGrace()
 			}
 
-			// Children that outlive a terminated command get the rest of the grace period. With a terminal they are
-			// in our own process group, which must not be killed.
-			if expired != nil && !terminal {
-				killGroupAt(cmd.Process.Pid, deadline)
+			if expired != nil {
+				all.awaitOrKill(deadline, signals)
 			}
 
-			// If the command was not terminated, deadline is the zero time, and no grace is left.
-			return ExitCode(cmd.ProcessState), max(0, time.Until(deadline)), nil
+			// If the command was not stopped, deadline is the zero time, and no grace is left.
+			result := Result{Code: exit.Code, Grace: max(0, time.Until(deadline)), Leftovers: all}
+			if exit.Error != "" {
+				return result, errors.New(exit.Error)
+			}
+			return result, nil
 		}
 	}
 }
-
-// killGroupAt waits for the rest of a process group, such as the children of a shell, and kills those
-// that remain at the deadline.
-func killGroupAt(group int, deadline time.Time) {
-	for syscall.Kill(-group, 0) == nil {
-		if time.Now().After(deadline) {
-			_ = syscall.Kill(-group, syscall.SIGKILL) // they may have exited
-			return
-		}
-		time.Sleep(ExitPollInterval)
-	}
-}
-
-// IsStopSignal reports whether a forwarded signal asks the job to end.
-func IsStopSignal(s os.Signal) bool { return s != syscall.SIGUSR1 && s != syscall.SIGUSR2 }
 
 // ExitCode returns the status that a shell would report.
-func ExitCode(p *os.ProcessState) int {
-	if status := p.Sys().(syscall.WaitStatus); status.Signaled() {
+func ExitCode(p *os.ProcessState) int { return decodeStatus(p.Sys().(syscall.WaitStatus)) }
+
+func decodeStatus(status syscall.WaitStatus) int {
+	if status.Signaled() {
 		return ExitSignalBase + int(status.Signal())
 	}
-	return p.ExitCode()
+	return status.ExitStatus()
 }
 
 // InspectTerminal reports whether this process has a controlling terminal, and whether it is in that

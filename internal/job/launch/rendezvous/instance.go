@@ -8,7 +8,6 @@ import (
 	"io"
 	"log"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"runtime"
 	"slices"
@@ -41,10 +40,8 @@ type Config struct {
 
 	// CheckCommand returns a shell's exit code and an error if the command cannot be run on this node.
 	CheckCommand func() (int, error)
-	// NewCommand returns the command, with these variables added to its environment.
-	NewCommand func(variables []string) *exec.Cmd
-	// FindGroup returns what is left of a command that has ended.
-	FindGroup func(*exec.Cmd) process.Group
+	// RunCommand is [process.RunCommand] for the command, with these variables added to its environment.
+	RunCommand func(variables []string, signals <-chan os.Signal, onStop func()) (process.Result, error)
 	// Coordinate runs the job on rank 0, whose node has that name, and returns the job's exit code and error. ctx ends
 	// if the start is to be given up.
 	Coordinate func(ctx context.Context, m *Server, node string) (int, error)

@@ -128,7 +128,7 @@ func (a *participant) participate(contact context.Context, exchange exchangeFunc
 	return result
 }
 
-// agent.Run starts an agent, and returns when it has ended. The end of ctx releases one that has never had a
+// runAgent starts an agent, and returns when it has ended. The end of ctx releases one that has never had a
 // coordinator.
 func (a *participant) runAgent(ctx context.Context, number int, p control.Plan) {
 	h, l, err := spawn.StartLauncher(ctx, exec.Command(a.config.Program, "agent"), p)
@@ -169,25 +169,25 @@ func (a *participant) superviseCommand(ctx context.Context) {
 			}
 		case run := <-a.run:
 			exit := outcome{process.ExitSignalBase + int(syscall.SIGTERM), "the command was not started"}
-			var group process.Group
+			var descendants *process.Descendants
 			if !terminated && !periodic.IsClosed(a.terminate) {
-				exit, group = a.runCommand(run)
+				exit, descendants = a.runCommand(run)
 			}
 
 			// Both are reported together, or stage-out could begin before the leftovers are known.
-			group.Refresh()
+			names := descendants.Describe()
 			a.report(func(s *instanceStatus) {
 				s.Exit = &exit
-				s.Leftovers = group.Describe()
+				s.Leftovers = names
 			})
-			leftovers.Go(func() { a.watchLeftovers(ctx, group) })
+			leftovers.Go(func() { a.watchLeftovers(ctx, descendants, names) })
 		}
 	}
 }
 
 func (a *participant) reportTermination() { a.report(func(s *instanceStatus) { s.Terminated = true }) }
 
-func (a *participant) runCommand(run RunOrder) (outcome, process.Group) {
+func (a *participant) runCommand(run RunOrder) (outcome, *process.Descendants) {
 	var forwarding sync.WaitGroup
 	defer forwarding.Wait()
 	ctx, cancel := context.WithCancel(context.Background())
@@ -196,15 +196,15 @@ func (a *participant) runCommand(run RunOrder) (outcome, process.Group) {
 	stopping := make(chan struct{})
 	forwarding.Go(func() { a.forwardSignals(ctx, signals, stopping) })
 
-	cmd := a.config.NewCommand(slices.Concat(run.Env, a.config.Rank.ListVariables(run.Master)))
-	code, _, err := process.RunCommand(cmd, signals, a.config.Grace, func() {
+	variables := slices.Concat(run.Env, a.config.Rank.ListVariables(run.Master))
+	r, err := a.config.RunCommand(variables, signals, func() {
 		close(stopping)
 		a.reportTermination()
 	})
 	if err != nil {
-		return outcome{code, err.Error()}, process.Group{}
+		return outcome{r.Code, err.Error()}, r.Leftovers
 	}
-	return outcome{code, fmt.Sprint("the command has exited with status ", code)}, a.config.FindGroup(cmd)
+	return outcome{r.Code, fmt.Sprint("the command has exited with status ", r.Code)}, r.Leftovers
 }
 
 // forwardSignals passes on this process's signals, and rank 0's order to terminate, until ctx ends. stopping is closed
@@ -243,14 +243,13 @@ func (a *participant) forwardSignals(ctx context.Context, to chan<- os.Signal, s
 // stage-out.
 const leftoverInterval = 500 * time.Millisecond
 
-// watchLeftovers reports the members of the command's process group, and kills those that remain when ctx ends.
-func (a *participant) watchLeftovers(ctx context.Context, group process.Group) {
-	for len(group.Members) > 0 && backoff.Sleep(ctx, leftoverInterval) {
-		before := group.Describe()
-		group.Refresh()
-		if now := group.Describe(); !slices.Equal(now, before) {
+// watchLeftovers reports each change of the command's descendants, and kills those that remain when ctx ends.
+func (a *participant) watchLeftovers(ctx context.Context, descendants *process.Descendants, reported []string) {
+	for len(reported) > 0 && backoff.Sleep(ctx, leftoverInterval) {
+		if now := descendants.Describe(); !slices.Equal(now, reported) {
 			a.report(func(s *instanceStatus) { s.Leftovers = now })
+			reported = now
 		}
 	}
-	group.Kill()
+	descendants.Kill()
 }

@@ -41,7 +41,7 @@ type instanceStatus struct {
 	Launched   launchResult
 	Terminated bool     // it has received a termination signal
 	Exit       *outcome // of its command, or of a check that has failed
-	Leftovers  []string // in the command's process group
+	Leftovers  []string // the command's descendants
 	Leaving    bool     // it has the job's outcome
 }
 

@@ -357,7 +357,7 @@ func (m *Server) HasLostInstance() bool {
 	return m.holds(func() bool { return m.participants.hasLostInstance })
 }
 
-// ListLeftovers describes what remains of the commands' process groups.
+// ListLeftovers describes the descendants that the commands have left.
 func (m *Server) ListLeftovers() (names []string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

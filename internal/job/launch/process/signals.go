@@ -1,0 +1,42 @@
+package process
+
+import (
+	"os"
+	"os/signal"
+	"syscall"
+)
+
+// SignalBuffer is the capacity of a channel for [CatchSignals]. It has space for more than one signal of each kind.
+const SignalBuffer = 64
+
+// The real-time signals that C libraries leave to programs.
+const firstRealTimeSignal, lastRealTimeSignal = syscall.Signal(35), syscall.Signal(64)
+
+// CatchSignals sends the signals that are meant for a job's command to c. Those are the stop signals, and all that
+// schedulers and users send as a notice. The handlers are never removed, so that a late signal cannot kill this process
+// during its cleanup.
+func CatchSignals(c chan<- os.Signal) {
+	signal.Notify(c, ListStopSignals()...)
+	signal.Notify(c, syscall.SIGUSR1, syscall.SIGUSR2, syscall.SIGQUIT)
+	signal.Notify(c, syscall.SIGALRM, syscall.SIGXCPU, syscall.SIGPWR)
+	for s := firstRealTimeSignal; s <= lastRealTimeSignal; s++ {
+		signal.Notify(c, s)
+	}
+}
+
+// ListStopSignals returns the signals that end a job. Under nohup that excludes SIGHUP, for which a handler would also
+// undo nohup in the command.
+func ListStopSignals() []os.Signal {
+	if signal.Ignored(syscall.SIGHUP) {
+		return []os.Signal{syscall.SIGINT, syscall.SIGTERM}
+	}
+	return []os.Signal{syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP}
+}
+
+// IsStopSignal reports whether a forwarded signal asks the job to end.
+func IsStopSignal(s os.Signal) bool {
+	return s == syscall.SIGTERM || s == syscall.SIGINT || s == syscall.SIGHUP
+}
+
+// IsKeyboardSignal reports whether a terminal sends s to all processes in its foreground.
+func IsKeyboardSignal(s os.Signal) bool { return s == syscall.SIGINT || s == syscall.SIGQUIT }
