@@ -1,4 +1,5 @@
-# Three pods that form one file system. If one is evicted, all fail, and their replacements continue from /shared/run.
+# Three pods that form one file system. If one is evicted or lost, the others wait for its replacement, and all continue
+# from the last checkpoint in /shared/run.
 # See docs/containers.md for the image, the privileges, and what has been tested.
 #
 #     kubectl create secret generic train --from-literal=secret="$(openssl rand -hex 32)"
@@ -10,7 +11,12 @@ spec:
   completionMode: Indexed
   completions: 3
   parallelism: 3
-  backoffLimit: 30 # counts pods, not attempts
+  backoffLimitPerIndex: 3 # with backoffLimit, the failure of any pod would double the delay for all
+  maxFailedIndexes: 0
+  podFailurePolicy: # an interruption does not count toward that limit
+    rules:
+      - {action: Ignore, onExitCodes: {operator: In, values: [75]}}
+      - {action: Ignore, onPodConditions: [{type: DisruptionTarget, status: "True"}]}
   podReplacementPolicy: Failed # a replacement waits until the old pod has ended
   template:
     spec:
@@ -19,13 +25,22 @@ spec:
       terminationGracePeriodSeconds: 300 # for the last round of the drain
       containers:
         - name: train
-          image: my-image-with-benchfs
-          command: [benchfs, run, --mount, /tmp/fs, --attach, "/shared/samples:/data", --drain, "/shared/run:/out", --]
-          args: [python3, train.py]
+          image: localhost/my-image-with-benchfs:1
+          command:
+            - benchfs
+            - run
+            - --mount=/tmp/fs
+            - --attach=/shared/samples:/data
+            - --drain=/shared/run:/out
+            - --max-restarts=100 # the surviving pods start over in place
+            - --join-timeout=1h # and wait this long for a replacement
+            - --
+          args: [python3, train.py, --epochs=200]
           env: # Kubernetes adds the rank, as JOB_COMPLETION_INDEX
             - {name: PET_NNODES, value: "3"}
             - {name: PET_MASTER_ADDR, value: train-0.train}
             - {name: BENCHFS_JOB_SECRET, valueFrom: {secretKeyRef: {name: train, key: secret}}}
+            - {name: BENCHFS_STORAGE_MAX_STORAGE_GB, value: "6"} # keep it 2 GiB below ephemeral-storage
           securityContext:
             runAsUser: 0 # other users do not get added capabilities
             capabilities: {drop: [ALL], add: [SYS_ADMIN]}
@@ -33,7 +48,10 @@ spec:
             seccompProfile: {type: RuntimeDefault}
             appArmorProfile: {type: Unconfined} # the default forbids all mounts
           resources:
-            limits: {smarter-devices/fuse: 1} # /dev/fuse, by the name that your device plugin gives it
+            limits:
+              memory: 4Gi
+              ephemeral-storage: 8Gi
+              smarter-devices/fuse: 1 # /dev/fuse, by the name that your device plugin gives it
           volumeMounts:
             - {name: scratch, mountPath: /tmp}
             - {name: shared, mountPath: /shared}

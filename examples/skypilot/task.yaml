@@ -1,9 +1,11 @@
 # A managed job on spot machines, which continues from $BUCKET/run after each preemption. The working directory holds
-# train.py and BenchFS's wheel.
+# train.py and BenchFS's wheel. This task has not been run under SkyPilot itself.
 #
 #     sky jobs launch --env BUCKET=s3://bucket --secret BENCHFS_JOB_SECRET="$(openssl rand -hex 32)" task.yaml
 num_nodes: 3
-resources: {use_spot: true}
+resources:
+  use_spot: true
+  job_recovery: {recover_on_exit_codes: [75]} # the status of an interrupted job
 workdir: .
 envs: {BUCKET: null}
 secrets: {BENCHFS_JOB_SECRET: null}

@@ -21,6 +21,7 @@ func TestApptainerExample(t *testing.T) {
 	s.must(hosts.WriteFile(s.Home+"/run", s.read(sourceRoot+"examples/apptainer/run")))
 	s.run(buildBaseImage)
 	s.startJob(exportSecret + `export PET_NODE_RANK=$rank PET_NNODES=3 PET_MASTER_ADDR=h1
+		export MOUNT_POINT=$TMPDIR/fs
 		exec bash -e run $SHARED/samples $SHARED/run base sh -ec '` + exchange + "'").wait(true)
 	s.checkExchange()
 }
@@ -40,6 +41,7 @@ func TestPBSScript(t *testing.T) {
 	s.addProgram()
 	s.must(hosts.WriteFile(s.Home+"/train.pbs", s.read(sourceRoot+"examples/pbs/train.pbs")))
 	s.run(`printf '%s\n' h1 h2 h3 >nodes
+		export MOUNT_POINT=$TMPDIR/fs
 		PBS_O_WORKDIR=$SHARED PBS_NODEFILE=$PWD/nodes PBS_JOBID=7.server bash -e train.pbs`)
 	s.checkExchange()
 }

@@ -83,7 +83,8 @@ func testNormalJob(u *user) {
 
 func testRequeue(u *user) {
 	check(u.t, os.WriteFile(u.home+"/job", []byte(readFile("../../../examples/slurm/requeue.sbatch")), 0o644))
-	id := u.run(`sbatch --parsable --nodes=3 --output=log job in out sh -ec 'cd $BENCHFS_MOUNT; f=out/$(hostname)
+	id := u.run(`MOUNT_POINT=$FS sbatch --parsable --nodes=3 --output=log job in out \
+		sh -ec 'cd $BENCHFS_MOUNT; f=out/$(hostname)
 		if [ -e $f ]; then echo resumed >>$f; else cat data/a >$f; benchfs drain wait; echo is safe; sleep 600; fi'`)
 	u.awaitOutput("is safe", numNodes)
 	u.expectResults()
