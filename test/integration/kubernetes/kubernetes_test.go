@@ -133,7 +133,7 @@ func TestExampleSurvivesPreemption(t *testing.T) {
 				t.Fatalf("the pod of rank %d has ended too\n%s", rank, c.describePods())
 			}
 			scratch := "/var/lib/kubelet/pods/" + p.Metadata.UID + "/volumes/kubernetes.io~empty-dir/scratch"
-			if dirs, _ := filepath.Glob(scratch + "/benchfs-*"); len(dirs) != 1 {
+			if dirs, _ := filepath.Glob(scratch + "/benchfs-*/rank*"); len(dirs) != 1 {
 				t.Errorf("rank %d has these scratch directories: %q", rank, dirs)
 			}
 		}
