@@ -110,6 +110,19 @@ func testDestination(t *testing.T, server *storage.Server) {
 	_, err = run(1, "--drain $DST/killed:/out", `find out; names=$(ls -A out); test -z "$names"`)
 	mustSucceed(t, err)
 
+	// The owner edits a result elsewhere, while the host of the next job has its attributes cached. A FUSE client
+	// refreshes them with each lookup, so the pause lets the name expire, and the job starts before it expires again.
+	if !server.IsS3 {
+		const editedDrain = "--drain $DST/edited:/out"
+		_, err := run(0, editedDrain, "echo old >out/file")
+		mustSucceed(t, err)
+		_, err = site.Hosts[0].Run(t.Context(), env+"\nsleep 1.1; ls -l $DST/edited/file")
+		mustSucceed(t, err)
+		mustSucceed(t, os.WriteFile(server.Direct+"/edited/file", []byte("new and longer\n"), 0))
+		_, err = run(0, editedDrain, `grep -x "new and longer" out/file`)
+		mustSucceed(t, err)
+	}
+
 	// The job removes an empty directory, which another program has replaced by a file. Then the job replaces a
 	// directory into which that program has put a file.
 	if server.IsS3 {

@@ -61,8 +61,9 @@ type File interface {
 	// Attr returns attributes that are no older than the open call. Unlike Stat, it costs no round trip.
 	Attr() (posix.Attr, error)
 	SetAttrs(mode fs.FileMode, mtime posix.Time) error
-	// ReadPage returns the next entries of a directory, or io.EOF.
-	ReadPage() ([]fs.FileInfo, error)
+	// ReadPage returns the next entries of a directory, or io.EOF. With fresh, their attributes include all changes
+	// that other hosts have made, which costs a round trip per entry on a shared file system; see [RefreshAttrs].
+	ReadPage(fresh bool) ([]fs.FileInfo, error)
 }
 
 // Walk calls visit for each file in the tree rooted at name, in lexical preorder, without following

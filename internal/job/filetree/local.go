@@ -178,15 +178,7 @@ func (f LocalFile) SetAttrs(mode fs.FileMode, mtime posix.Time) error {
 const concurrentStats = 16
 
 // ReadPage implements [File]. It calls lstat concurrently, since each is a round trip on a shared file system.
-func (f LocalFile) ReadPage() ([]fs.FileInfo, error) { return f.readPage(func(string) {}) }
-
-// ReadFreshPage is ReadPage with [RefreshAttrs] for each name.
-func (f LocalFile) ReadFreshPage() ([]fs.FileInfo, error) {
-	fd := int(f.Fd())
-	return f.readPage(func(name string) { RefreshAttrs(fd, name) })
-}
-
-func (f LocalFile) readPage(beforeStat func(name string)) ([]fs.FileInfo, error) {
+func (f LocalFile) ReadPage(fresh bool) ([]fs.FileInfo, error) {
 	names, err := f.Readdirnames(PageEntries)
 	if err != nil {
 		return nil, err
@@ -203,11 +195,14 @@ func (f LocalFile) readPage(beforeStat func(name string)) ([]fs.FileInfo, error)
 	// Each goroutine has its own elements, so they need no lock and keep the order. A file that was removed since
 	// the listing is no error: its element stays nil, and is dropped.
 	infos := make([]fs.FileInfo, len(names))
+	fd := int(f.Fd())
 	var g errgroup.Group
 	for first := range min(concurrentStats, len(names)) {
 		g.Go(func() (err error) {
 			for i := first; i < len(names); i += concurrentStats {
-				beforeStat(names[i])
+				if fresh {
+					RefreshAttrs(fd, names[i])
+				}
 				infos[i], err = dir.Lstat(names[i])
 				if err != nil && !os.IsNotExist(err) {
 					// The error has only the name within dir, so it is rebuilt with the path that the user knows.

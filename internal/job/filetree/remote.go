@@ -44,7 +44,8 @@ type remoteFile struct {
 	ctx context.Context
 }
 
-func (f remoteFile) ReadPage() ([]fs.FileInfo, error) {
+// ReadPage implements [File]. BenchFS keeps its caches coherent, so there is nothing to refresh.
+func (f remoteFile) ReadPage(bool) ([]fs.FileInfo, error) {
 	entries, err := f.ReadDir(PageEntries)
 	infos := make([]fs.FileInfo, len(entries))
 	for i, e := range entries {

@@ -102,8 +102,8 @@ type viewDir struct {
 	name string
 }
 
-func (d viewDir) ReadPage() ([]fs.FileInfo, error) {
-	infos, err := d.File.ReadPage()
+func (d viewDir) ReadPage(fresh bool) ([]fs.FileInfo, error) {
+	infos, err := d.File.ReadPage(fresh)
 	if err != nil {
 		return nil, err
 	}

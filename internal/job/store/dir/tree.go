@@ -165,13 +165,8 @@ func (t *Tree) ListInfos(ctx context.Context, dir string, visit func([]fs.FileIn
 	}
 	defer f.Close()
 
-	readPage := f.ReadPage
-	if local, ok := f.(filetree.LocalFile); ok && t.isDestination() {
-		readPage = local.ReadFreshPage
-	}
-
 	for ctx.Err() == nil {
-		infos, err := readPage()
+		infos, err := f.ReadPage(t.isDestination())
 		if err == io.EOF {
 			return nil
 		}
