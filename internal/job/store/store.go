@@ -89,6 +89,9 @@ type Store interface {
 
 // Options adapt a store to one kind of copy. The zero value shows all entries as they are, and verifies all data.
 type Options struct {
+	// External means that the paths of a tree are those of this host, whose kernel may cache their attributes.
+	External bool
+
 	// Only, if set, is the one file of the top that List returns.
 	Only string
 	// Omit has paths that List leaves out, as they are stored.

@@ -42,6 +42,7 @@ func (r *Route) openSource(opener *access.Opener, steps *atomic.Int64) (store.St
 		return bucket, nil, err
 	}
 
+	options.External = true
 	view := &links.View{FS: filetree.Local{}, Resolver: &links.Resolver{
 		FS:       filetree.Local{},
 		Top:      r.Source.String(),

@@ -114,7 +114,7 @@ func (t *Tree) newEntry(name string, info fs.FileInfo) store.Entry {
 
 // Identify implements [store.Store]. It goes by the ctime, which no copy of the directory can have preserved.
 func (t *Tree) Identify(ctx context.Context) (store.Proof, error) {
-	e, err := t.Stat(ctx, cmp.Or(t.options.Only, "."))
+	e, err := t.statFresh(ctx, cmp.Or(t.options.Only, "."))
 	return store.Proof{Path: store.RawString(e.Path), Ctime: e.Inode.Ctime}, err
 }
 
@@ -132,7 +132,7 @@ func (t *Tree) PlaceProof(dir string) (store.Proof, func(), error) {
 
 // Probe implements [store.Store].
 func (t *Tree) Probe(ctx context.Context, p store.Proof) error {
-	e, err := t.Stat(ctx, string(p.Path))
+	e, err := t.statFresh(ctx, string(p.Path))
 	differs := err == nil && p.Ctime != 0 && e.Inode.Ctime != p.Ctime
 	if differs || errors.Is(err, fs.ErrNotExist) {
 		return errors.New("the directory is not shared with this node")
@@ -195,6 +195,16 @@ func (t *Tree) Stat(_ context.Context, name string) (store.Entry, error) {
 
 // StatDir implements [store.Store].
 func (t *Tree) StatDir(ctx context.Context, name string) (store.Entry, error) {
+	return t.statFresh(ctx, name)
+}
+
+// statFresh is Stat for a result that is compared with a later one, or with another host's. If it came from this
+// host's cache, a source that another host wrote shortly before the job would seem to be changing, or not to be shared.
+func (t *Tree) statFresh(ctx context.Context, name string) (store.Entry, error) {
+	// Stat itself refreshes the attributes of a destination.
+	if t.options.External && !t.isDestination() {
+		filetree.RefreshAttrs(unix.AT_FDCWD, t.Join(name))
+	}
 	return t.Stat(ctx, name)
 }
 
