@@ -58,8 +58,11 @@ func TestManyNodes(t *testing.T) {
 		return
 	}
 	u := s.newUser(t)
-	u.submit("--no-kill", `benchfs run --replicas 2 --mount $FS --stage-in in --stage-out out -- sh -ec '
-		cp $BENCHFS_SECRET_FILE secret; `+pause+`srun --nodes=31 --exclude=n32 "$@"' - `+writeResults+` ||
+
+	// The job has no mount, since a mount that dies with its agent stops the command.
+	u.submit("--no-kill", `benchfs run --replicas 2 --stage-in in --stage-out out -- sh -ec '
+		cp $BENCHFS_SECRET_FILE secret; `+pause+`
+		srun --nodes=31 --exclude=n32 sh -ec "benchfs cp /a /\$(hostname)"' ||
 			status=$?
 		echo run exited with ${status:-0}`)
 	u.awaitOutput("started", 1)
