@@ -97,13 +97,15 @@ const pausedJob = `benchfs run --replicas 2 --mount $FS --stage-in in --stage-ou
 
 // pausedJobWithoutMount outlives its agents, which would take their mounts with them.
 const pausedJobWithoutMount = `benchfs run --replicas 2 --stage-in in --stage-out out -- sh -ec '
-	srun sh -ec "benchfs put in/a /\$(hostname)"; ` + pause + `'
-	echo run exited with $?`
+	srun sh -ec "benchfs put in/a /\$(hostname)"; ` + pause + `' ||
+		status=$?
+	echo run exited with ${status:-0}`
 
-func (u *user) finishPausedJob() {
+func (u *user) finishPausedJob(status int) {
 	u.t.Helper()
 	u.run("touch continue")
 	u.awaitOutput("run exited with", 1)
+	u.expect("log", fmt.Sprintf("run exited with %d\n", status))
 	u.expectResults()
 }
 
@@ -126,7 +128,7 @@ func testTaskKilled(u *user) {
 		}
 	}
 	expectSameDaemons()
-	u.finishPausedJob()
+	u.finishPausedJob(0)
 }
 
 // The child of srun has Slurm kill the step, so all agents need to be replaced.
@@ -140,7 +142,7 @@ func testSrunKilled(u *user) {
 	}
 	u.awaitOutput("agent ended unexpectedly", numNodes)
 	u.expectSteps(1)
-	u.finishPausedJob()
+	u.finishPausedJob(0)
 }
 
 func testNodeDownAtStart(u *user) {
@@ -166,7 +168,7 @@ func testNodeRebooted(u *user) {
 	const refusal = "n3: cannot start another agent"
 	u.awaitOutput(refusal, strings.Count(u.read("log"), refusal)+2)
 	expectSameDaemons()
-	u.finishPausedJob()
+	u.finishPausedJob(75) // it has lost a node
 	u.awaitJob(id)
 }
 
