@@ -78,7 +78,22 @@ func (t *Target) Run(ctx context.Context) error {
 					zap.Uint32("target", uint32(r.Target)), zap.Error(err))
 			}
 		}
+		t.mu.Lock()
+		t.sending = nil
+		t.mu.Unlock()
 	}
+}
+
+// isNoticePending reports whether a commit notice for a chunk is queued or in flight.
+func (t *Target) isNoticePending(id chunkmeta.ID) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, chunks := range slices.AppendSeq(slices.Collect(maps.Values(t.notices)), maps.Values(t.sending)) {
+		if _, ok := chunks[id]; ok {
+			return true
+		}
+	}
+	return false
 }
 
 func (t *Target) takeNotices() []*wire.CommittedRequest {
@@ -94,6 +109,7 @@ func (t *Target) takeNotices() []*wire.CommittedRequest {
 			out = append(out, r)
 		}
 	}
-	clear(t.notices)
+	t.sending = t.notices
+	t.notices = map[placement.TargetID]map[chunkmeta.ID]uint64{}
 	return out
 }

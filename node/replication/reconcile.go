@@ -53,6 +53,9 @@ func (t *Target) ReconcileUnlessSlow(ctx context.Context, at *wire.ChunkAddr) er
 		if committed {
 			return nil
 		}
+	} else if t.isNoticePending(at.Chunk) {
+		// The mutation has committed just before the request arrived.
+		return nil
 	}
 	return t.Reconcile(ctx, at)
 }

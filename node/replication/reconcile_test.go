@@ -3,8 +3,10 @@ package replication
 import (
 	"context"
 	"errors"
+	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
@@ -126,4 +128,41 @@ func TestUnreplicatedWriteNoticesNewMember(t *testing.T) {
 			t.Errorf("write: %v, want a redirect", err)
 		}
 	})
+}
+
+// A member of a slow chain asks for a reconciliation just after the write has committed, before it gets the notice.
+func TestRequestCrossesCommitNotice(t *testing.T) {
+	for _, delay := range []time.Duration{0, 2 * noticeDelay} { // the notice is queued, or in flight
+		synctest.Test(t, func(t *testing.T) {
+			sim := newSimulation(0)
+			defer sim.shutdown()
+			head := sim.members[0]
+			at := &wire.ChunkAddr{Target: 1, Epoch: 1, Chunk: chunk, Layout: layout}
+
+			// The simulation holds all messages. This delivers those between the members of the chain, but no notices.
+			run := func(call func() error) {
+				done := make(chan error, 1)
+				go func() { done <- call() }()
+				for synctest.Wait(); len(done) == 0; synctest.Wait() {
+					for label, release := range sim.copyHeld() {
+						if !strings.HasPrefix(label, "notice") {
+							release <- struct{}{}
+						}
+					}
+				}
+				if err := <-done; err != nil {
+					t.Fatal(err)
+				}
+			}
+			run(func() error {
+				return head.Mutate(sim.ctx, at, chunkmeta.RequestID{}, wire.ChangeWrite, 0, 0, []byte("a"))
+			})
+			_, written := head.replica()
+			time.Sleep(delay)
+			run(func() error { return head.ReconcileUnlessSlow(sim.ctx, at) })
+			if _, version := head.replica(); version != written {
+				t.Errorf("after %v, the head has reconciled version %x as %x", delay, written, version)
+			}
+		})
+	}
 }

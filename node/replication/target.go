@@ -133,9 +133,10 @@ type Target struct {
 	dirty map[chunkmeta.ID]uint64
 	// prevDirty is a copy of dirty as of the last [Target.RequestReconcile].
 	prevDirty map[chunkmeta.ID]uint64
-	// notices holds the unsent commit notices, by member.
-	notices map[placement.TargetID]map[chunkmeta.ID]uint64
-	wake    chan struct{} // signalled when notices has an entry
+	// notices holds the unsent commit notices, by member, and sending holds those that are in flight.
+	notices, sending map[placement.TargetID]map[chunkmeta.ID]uint64
+	// wake is signalled when notices has an entry.
+	wake chan struct{}
 	// inFlight is the set of client requests being processed.
 	inFlight map[chunkmeta.RequestID]struct{}
 	// tickets identifies the full copy that each chunk is receiving, if any.

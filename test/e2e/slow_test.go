@@ -30,21 +30,14 @@ func TestSlowChainCausesNoRetries(t *testing.T) {
 	text := strings.Repeat("x", 64<<10) // large enough for the members to write at the same time
 	f := openMounted(t, writer, "f", os.O_WRONLY)
 	mustSucceed(t, writeText(f, text), f.Sync()) // the head learns that the others have room
-
-	// That write may have been forwarded twice, if it has reached members that had yet to get the new cluster's map.
-	writesBefore := count("chunk.write")
-	forwardedBefore := count("chunk.replicate")
-
 	start := time.Now()
 	mustSucceed(t, writeText(f, text))
 	wantContents(t, reader, "f", text+text)
 	if time.Since(start) < 12*time.Second {
 		t.Fatal("the write was not delayed")
 	}
-	writes := count("chunk.write") - writesBefore
-	forwarded := count("chunk.replicate") - forwardedBefore
-	if writes != 1 || forwarded != 2 {
-		t.Errorf("%d writes and %d forwarded ones, want 1 and 2", writes, forwarded)
+	if writes, forwarded := count("chunk.write"), count("chunk.replicate"); writes != 2 || forwarded != 4 {
+		t.Errorf("%d writes and %d forwarded ones, want 2 and 4", writes, forwarded)
 	}
 	for node := range c.Servers {
 		metrics, _ := c.Get(node, "/metrics")
