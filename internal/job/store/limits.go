@@ -40,7 +40,14 @@ func (l Limits) String() string {
 			names = append(names, name)
 		}
 	}
-	return "this storage does not keep: " + strings.Join(names, ", ")
+	text := "this storage does not keep: " + strings.Join(names, ", ")
+
+	// A drain spares the files that have a link which it does not know. Storage such as sshfs hides those links, and
+	// the drain cannot even tell afterwards that it has changed a backup.
+	if l.Has(NoHardLinks) {
+		text += "; appends and new attributes may also reach a backup made of hard links, so back up with 'cp -a'"
+	}
+	return text
 }
 
 // CheckMtime is the time that [Store.Check] sets. It has an odd second and all nine digits, so that any rounding
