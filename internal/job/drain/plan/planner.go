@@ -20,7 +20,7 @@ type Planner struct {
 	adopted  bool            // some entries of the manifest have yet to be matched with their inodes
 	omitted  map[string]bool // see Omit
 
-	Unstorable []posix.Mode // the file types that the destination cannot store; set before the first plan
+	Unstorable []posix.Mode // the file types that the destination cannot store; may grow between plans
 }
 
 // mark is a path that has to be compared. Its ancestors are marked too.

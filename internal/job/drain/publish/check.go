@@ -10,10 +10,16 @@ import (
 // assumedLimits hold until a check has succeeded. A file system with these accepts the calls, but harms other files.
 const assumedLimits = store.NoHardLinks | store.NoSymlinkMtimes
 
-// checker is [store.Store.Check]. Tests pass their own in the context, to stand in for other file systems.
-type checker func(ctx context.Context, dir string) (store.Limits, error)
+// Checker is [store.Store.Check].
+type Checker func(ctx context.Context, dir string) (store.Limits, error)
 
 type checkerKey struct{}
+
+// WithChecker returns a context in which check replaces that of a directory. Tests use it to stand in for other file
+// systems.
+func WithChecker(ctx context.Context, check Checker) context.Context {
+	return context.WithValue(ctx, checkerKey{}, check)
+}
 
 // CheckStorage runs [store.Store.Check] in the staging directory, where it disturbs no results and a kill leaves
 // nothing for good. Later commits do not attempt what the file system cannot keep. A bucket has no limits.
@@ -32,7 +38,7 @@ func (d *Dest) CheckStorage(ctx context.Context) (store.Limits, error) {
 
 // check tries the file system in dir. It adopts the limits only if it has found them all.
 func (tr *tree) check(ctx context.Context, dir string) (store.Limits, error) {
-	run, ok := ctx.Value(checkerKey{}).(checker)
+	run, ok := ctx.Value(checkerKey{}).(Checker)
 	if !ok {
 		run = tr.store.Check
 	}

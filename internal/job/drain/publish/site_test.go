@@ -316,12 +316,12 @@ func (s *site) bind(a *actor) context.Context {
 		return bindRequests(s.t.Context(), a)
 	}
 
-	ctx := context.WithValue(s.t.Context(), checkerKey{}, checker(func(context.Context, string) (store.Limits, error) {
+	ctx := WithChecker(s.t.Context(), func(context.Context, string) (store.Limits, error) {
 		if s.checkErr != nil {
 			return 0, s.checkErr
 		}
 		return s.kind.findLimits(), nil
-	}))
+	})
 
 	return context.WithValue(ctx, interceptorKey{}, interceptor(func(op operation, run func() error) error {
 		s.checkLimits(op)

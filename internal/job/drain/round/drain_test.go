@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -304,6 +305,45 @@ func TestOnlyRestorablePathsAreDrained(t *testing.T) {
 		f.start("next", "+dst:/new")
 		f.checkState("/new", good)
 	})
+}
+
+func TestLimitsAreLearnedOnceThereIsSpace(t *testing.T) {
+	for _, isLastRound := range []bool{false, true} {
+		withFixture(t, 1, func(f *fixture) {
+			checkErr := error(syscall.ENOSPC)
+			ctx := publish.WithChecker(f.t.Context(), func(context.Context, string) (store.Limits, error) {
+				if checkErr != nil {
+					return 0, checkErr
+				}
+				return store.NoSymlinks, nil
+			})
+			warn := func(text string) { f.warnings = append(f.warnings, text) }
+			e, err := Open(ctx, f.own, f.parse("+dst:/out"), Options{Job: "job", Warn: warn})
+			f.must(err)
+			defer e.Close(ctx)
+
+			// This round is planned while the destination is still full.
+			f.do("/out/a=1 /out/link>a")
+			f.must(e.Prime(ctx))
+			r, err := e.TakeSnapshot(ctx)
+			f.must(err)
+			r.Close(ctx)
+
+			checkErr = nil
+			if isLastRound {
+				f.must(e.Finish(ctx, FinishOptions{Finalized: true}).Err())
+			} else {
+				r, err := e.TakeSnapshot(ctx)
+				f.must(err)
+				f.must(r.Commit(ctx))
+				r.Close(ctx)
+			}
+			f.checkFiles("dst", "a=1")
+			if strings.Count(fmt.Sprint(f.warnings), "does not keep: symbolic links") != 1 {
+				f.t.Errorf("the warnings are %q", f.warnings)
+			}
+		})
+	}
 }
 
 func TestMovedDestination(t *testing.T) {

@@ -96,7 +96,8 @@ type output struct {
 	dest     *publish.Dest
 	exporter *transfer.Exporter
 
-	unstorable []posix.Mode // see checkStorage
+	unstorable  []posix.Mode // see adoptLimits
+	isUnchecked bool         // the destination was too full for checkStorage
 
 	planner *plan.Planner   // of a drain
 	key     uint64          // of a drain: see manifest.Origin.Job
@@ -225,7 +226,41 @@ func (e *Engine) openDestination(ctx context.Context, o *output, successor bool)
 // checkStorage refuses a directory that cannot keep the contract, and says what it cannot keep otherwise.
 func (e *Engine) checkStorage(ctx context.Context, o *output) error {
 	limits, err := o.dest.CheckStorage(ctx)
+	o.adoptLimits(limits)
 
+	// Only a job that runs can make room, by dropping old versions or removing its files.
+	o.isUnchecked = store.IsFull(err)
+	if o.isUnchecked {
+		e.options.Warn(o.quotePath(".") + " is full, so BenchFS could not finish checking its storage")
+		return nil
+	}
+	if err == nil {
+		e.reportLimits(o, limits)
+	}
+	return err
+}
+
+// completeCheck repeats a check for which the destination was too full. It precedes each plan, since the round would
+// otherwise still fail at a file that the storage cannot keep, once there is space for all the others.
+func (e *Engine) completeCheck(ctx context.Context, o *output) {
+	if !o.isUnchecked {
+		return
+	}
+
+	limits, err := o.dest.CheckStorage(ctx)
+	if errors.Is(err, store.ErrStaleCache) {
+		// A refusal would now cost the job its results.
+		e.options.Warn(o.quotePath(".") + ": " + err.Error())
+	} else if err != nil {
+		return // the round may be the one that makes room, and reports its own errors
+	}
+
+	o.isUnchecked = false
+	o.adoptLimits(limits)
+	e.reportLimits(o, limits)
+}
+
+func (o *output) adoptLimits(limits store.Limits) {
 	// Such a file would make each round fail, and so keep all other results from the destination.
 	o.unstorable = nil
 	if limits.Has(store.NoFIFOs) {
@@ -237,18 +272,13 @@ func (e *Engine) checkStorage(ctx context.Context, o *output) error {
 	if o.spec.Drain {
 		o.planner.Unstorable = o.unstorable
 	}
+}
 
-	// Only a job that runs can make room, by dropping old versions or removing its files.
-	if store.IsFull(err) {
-		e.options.Warn(o.quotePath(".") + " is full, so BenchFS could not finish checking its storage")
-		return nil
-	}
-
+func (e *Engine) reportLimits(o *output, limits store.Limits) {
 	// A job has reported the limits of its stage-outs at its start.
-	if err == nil && limits != 0 && (o.spec.Drain || e.options.Job == "") {
+	if limits != 0 && (o.spec.Drain || e.options.Job == "") {
 		e.options.Warn(o.quotePath(".") + ": " + limits.String())
 	}
-	return err
 }
 
 // reportRecovery tells what has been recovered in the directory top of a destination.

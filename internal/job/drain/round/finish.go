@@ -357,6 +357,8 @@ func (l *lastRound) planParts(ctx context.Context, sources map[*output]*source) 
 	}
 
 	for _, p := range l.all {
+		l.completeCheck(ctx, p.output)
+
 		var err error
 		if p.spec.Drain {
 			err = l.planDrain(p)

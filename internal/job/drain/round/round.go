@@ -105,6 +105,7 @@ func (r *Round) planDrains(ctx context.Context) error {
 	}
 
 	for _, o := range e.drains {
+		e.completeCheck(ctx, o)
 		p := &part{output: o}
 		if err := e.planDrain(p); err != nil {
 			return o.wrapError(err)
