@@ -358,6 +358,14 @@ func TestMovedDestination(t *testing.T) {
 		f.do("-dst")
 		f.must(os.Rename(f.local("moved"), f.local("dst")), f.runRound())
 		f.checkState("dst", f.describe("/out"))
+
+		f.do("/out/b=2")
+		f.must(os.Rename(f.local("dst"), f.local("moved")))
+		notices := fmt.Sprint(f.finish().Specs[0].Notices)
+		saved, _ := filepath.Glob(f.local("moved/benchfs-partial-*"))
+		if len(saved) != 1 || !strings.Contains(notices, "'"+path.Base(saved[0])+"' in the directory that has been") {
+			f.t.Errorf("the survivors are in %q, and the job says %s", saved, notices)
+		}
 	})
 }
 

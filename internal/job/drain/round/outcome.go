@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
+	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/volume/snapshot"
@@ -79,8 +80,14 @@ func (p *part) saveSurvivors(ctx context.Context, reasons []string) {
 		return
 	}
 	p.result.Survivors = p.formatPath(dir)
+
+	// The survivors went into the directory that the job has open, whatever its path is now.
+	place := p.quotePath(dir)
+	if p.dest.HasMoved() {
+		place = filetree.Quote(dir) + " in the directory that has been moved away from " + p.quotePath(".")
+	}
 	p.addNotice(fmt.Sprintf("the new and changed files that survive are in %s, where %s lists what is missing",
-		p.quotePath(dir), publish.MissingList))
+		place, publish.MissingList))
 }
 
 // summarize ends the last round, whether or not it has succeeded.
