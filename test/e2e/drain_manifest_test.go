@@ -3,6 +3,7 @@ package e2e
 import (
 	"os"
 	"os/exec"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -14,6 +15,7 @@ func TestRestoreReconcilesWithManifest(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
 	j.runScript(0, "--drain out:/out", `cd out; mkdir step empty
+		touch $(seq -f many%g 21)
 		for f in step/a purged edited private; do echo old >$f; done; ln -s $H/earlier-mount/out/step latest`)
 	sh(t, j.dir, "cd out; rm -r purged empty; echo new >edited; chmod go= private step; touch step/a; mkdir made")
 
@@ -23,11 +25,16 @@ func TestRestoreReconcilesWithManifest(t *testing.T) {
 	output += j.runScript(1, "--drain copy:/out", "true")
 	sh(t, j.dir, "mkdir bare; cp -r out/* bare")
 	output += j.runScript(0, "--drain bare:/out", "true")
+	list := regexp.MustCompile(`and 5 more; all are listed in (.*)`).FindStringSubmatch(output)
+	if list == nil || strings.Count(readFile(t, list[1]), "\n  '") != 25 {
+		t.Errorf("no list has all unrecorded files:\n%s", output)
+	}
 	for _, want := range []string{
-		"no longer has 2 files or directories of earlier jobs, such as 'empty', 'purged';",
-		"since the last job, such as 'edited';",
-		"not as they were saved, such as 'private', 'step';",
-		"/bare' has 4 files that no earlier job of yours has recorded",
+		"no longer has 2 files or directories of earlier jobs;",
+		"the storage is purged:\n  'empty'\n  'purged'\n",
+		"since the last job; this job takes the present contents as correct:\n  'edited'\nbenchfs:",
+		"not as they were saved; if you did not intend that, repair them:\n  'private'\n  'step'\n",
+		"/bare' has 25 files that no earlier job of yours has recorded",
 		"/earlier-mount', or make the link relative",
 		"remove .benchfs/manifest.*",
 	} {

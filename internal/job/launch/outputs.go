@@ -57,6 +57,7 @@ func (o *outputs) open(ctx context.Context, p control.Plan, isTakeover bool, byt
 		CheckMounts: o.g.checkSnapshot,
 		BytesPerSec: bytesPerSec,
 		Warn:        func(text string) { o.g.log.Print(text) },
+		Shorten:     func(text string) string { return newMissingList(o.specs).shorten(text) },
 	})
 	if err != nil {
 		return err

@@ -106,7 +106,7 @@ func nameOutput(spec stage.Spec) string {
 // maxMissingNamed is how many missing files a message names: about a screenful.
 const maxMissingNamed = 20
 
-// missingList is the file that names all missing files, if there are too many for a message.
+// missingList is the file that names all missing or changed files, if there are too many for a message.
 type missingList struct {
 	dirs []string // where to try to create it; relative ones are ignored
 	name string   // "" while there is none
@@ -141,7 +141,7 @@ func (l *missingList) save(text string) bool {
 		if !filepath.IsAbs(dir) {
 			continue
 		}
-		f, err := os.CreateTemp(dir, "benchfs-missing-*.txt")
+		f, err := os.CreateTemp(dir, "benchfs-files-*.txt")
 		if err != nil {
 			continue
 		}

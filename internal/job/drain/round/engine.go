@@ -51,6 +51,10 @@ type Options struct {
 	BytesPerSec int64                    // limits the copying until LiftLimit; 0 means no limit
 	Warn        func(string)             // gets a line for the user
 
+	// Shorten gets a warning that has a line for each of some paths, and returns what to show of it. It must save the
+	// rest where the user finds it.
+	Shorten func(string) string
+
 	// CheckMounts, if set, follows the snapshot of each round but the last. It fails if a mount of the job has ended,
 	// or has had a loss that the snapshot may not list.
 	CheckMounts func() error
@@ -129,6 +133,9 @@ func Open(ctx context.Context, fsys *client.FS, specs []stage.Spec, options Opti
 	}
 	if options.Warn == nil {
 		options.Warn = func(string) {}
+	}
+	if options.Shorten == nil {
+		options.Shorten = func(text string) string { return text }
 	}
 	e := &Engine{
 		fsys: fsys, volume: volume.Unwrap(fsys), options: options, limiter: transfer.NewLimiter(options.BytesPerSec),

@@ -80,9 +80,9 @@ func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Pro
 		},
 		Manifest: recorded,
 		Missing: func(files []string) {
-			e.options.Warn(fmt.Sprintf("%s no longer has %s of earlier jobs, such as %s; "+
+			e.warnOfPaths(files, fmt.Sprintf("%s no longer has %s of earlier jobs; "+
 				"if you have not removed any, check whether the storage is purged",
-				o.quotePath("."), countPaths(files), quoteSome(files)))
+				o.quotePath("."), countPaths(files)))
 		},
 		Record: func(entry manifest.Entry, a posix.Attr) {
 			entry.Origin = o.newOrigin(&a)
@@ -121,24 +121,33 @@ func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Pro
 func (e *Engine) reportDifferences(o *output, recorded, restored manifest.Manifest) {
 	top := o.quotePath(".")
 	d := recorded.Compare(restored)
-	if len(d.Added) > 0 {
-		e.options.Warn(fmt.Sprintf("%s has %s that no earlier job of yours has recorded, such as %s; "+
-			"this job takes the present contents, links and permissions as correct",
-			top, english.Plural(len(d.Added), "file", "files"), quoteSome(d.Added)))
-	}
-	if len(d.Contents) > 0 {
-		e.options.Warn(fmt.Sprintf("something has edited, copied or touched %s in %s since the last job, such as %s; "+
-			"this job takes the present contents as correct",
-			english.Plural(len(d.Contents), "file", "files"), top, quoteSome(d.Contents)))
-	}
-	if len(d.Attributes) > 0 {
-		e.options.Warn(fmt.Sprintf("%s has %s whose links or permissions are not as they were saved, such as %s; "+
-			"if you did not intend that, repair them", top, countPaths(d.Attributes), quoteSome(d.Attributes)))
-	}
+	e.warnOfPaths(d.Added, fmt.Sprintf("%s has %s that no earlier job of yours has recorded; "+
+		"this job takes the present contents, links and permissions as correct",
+		top, english.Plural(len(d.Added), "file", "files")))
+	e.warnOfPaths(d.Contents, fmt.Sprintf("something has edited, copied or touched %s in %s since the last job; "+
+		"this job takes the present contents as correct",
+		english.Plural(len(d.Contents), "file", "files"), top))
+	e.warnOfPaths(d.Attributes, fmt.Sprintf("%s has %s whose links or permissions are not as they were saved; "+
+		"if you did not intend that, repair them", top, countPaths(d.Attributes)))
+
+	// These are no change, and each later job finds them again. A list of them all would pile up.
 	if len(d.Unverified) > 0 {
 		e.options.Warn(fmt.Sprintf("%s has %s without checksums, such as %s; this job reads such files unverified",
 			top, english.Plural(len(d.Unverified), "file", "files"), quoteSome(d.Unverified)))
 	}
+}
+
+// warnOfPaths names all paths, if there are any. The restore replaces the manifest, so no later job could find them.
+func (e *Engine) warnOfPaths(paths []string, heading string) {
+	if len(paths) == 0 {
+		return
+	}
+
+	lines := []string{heading + ":"}
+	for _, name := range paths {
+		lines = append(lines, filetree.Quote(name))
+	}
+	e.options.Warn(e.options.Shorten(strings.Join(lines, "\n  ")))
 }
 
 func countPaths(paths []string) string {
