@@ -172,8 +172,9 @@ func TestNestedJobsAreRefused(t *testing.T) {
 	j.startScript("PBS_JOBID=17", "--drain all/run:/out", stepFunction+"step started; echo 2 >last")
 	j.awaitOutput("at started.")
 
+	sh(t, j.dir, "mkdir all/run/existing")
 	var others []*localJob
-	for _, dst := range []string{"/all/run/eval", "/all"} {
+	for _, dst := range []string{"/all/run/existing/new/eval", "/all"} {
 		other := &localJob{t: t, dir: t.TempDir()}
 		other.startScript("", "--drain "+j.dir+dst+":/out", "true")
 		others = append(others, other)
@@ -184,7 +185,7 @@ func TestNestedJobsAreRefused(t *testing.T) {
 		other.expect("log", "cannot be inside another")
 	}
 
-	sh(t, j.dir, "touch started")
+	sh(t, j.dir, "rmdir all/run/existing; touch started") // only the refused job's own directories are gone
 	j.wait(0)
 	j.expect("all/run/last", "2")
 }

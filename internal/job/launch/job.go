@@ -72,6 +72,7 @@ type Job struct {
 
 	sources   []*attach.Attachment // for each element of Attach
 	instances *rendezvous.Server   // set on rank 0 by RunInstance
+	newDirs   []string             // that checkArguments has created for drains, parents first
 }
 
 // reportTimeout bounds the report's queries to the cluster. A hung node delays the cleanup by this much, and the
@@ -133,6 +134,9 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 			err = describeIncomplete(err, salvage)
 		}
 		o.close(j.Salvage != "")
+		if errors.Is(err, publish.ErrNested) {
+			j.removeNewDirs()
+		}
 
 		// The status of any other failure is left to the caller, which knows more kinds of errors.
 		return life.end(incidents{lostNode: g.mounts.Err() != nil}), errors.Join(err, g.stop(j.Salvage != ""))

@@ -69,11 +69,30 @@ func (j *Job) checkArguments(ctx context.Context, dirs ...string) error {
 
 	// stage.Check creates a missing destination. specs has the sources first, so a mistyped one fails before that.
 	for _, spec := range specs {
+		if spec.Drain && spec.Out && !spec.IsS3() {
+			j.newDirs = append(j.newDirs, listMissingDirs(spec.External)...)
+		}
 		if err := stage.Check(ctx, spec, warn); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// listMissingDirs returns the directories that [os.MkdirAll] would create for an absolute path, parents first.
+func listMissingDirs(dir string) []string {
+	if _, err := os.Lstat(dir); !errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	return append(listMissingDirs(filepath.Dir(dir)), dir)
+}
+
+// removeNewDirs is for a job that is refused inside the destination of another, where its directories would pass for
+// results of that job.
+func (j *Job) removeNewDirs() {
+	for _, dir := range slices.Backward(j.newDirs) {
+		_ = unix.Rmdir(dir) // this fails if another job or the user has put something there meanwhile
+	}
 }
 
 // checkOverlaps refuses locations that would get in each other's way.
