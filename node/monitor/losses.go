@@ -16,13 +16,19 @@ import (
 // relayTimeout bounds the wait for a hung node. It is less than a mount waits for its last announcement.
 const relayTimeout = timing.ElectionWait * 2 / 3
 
-func newLossCounter(r prometheus.Registerer) prometheus.Counter {
-	c := prometheus.NewCounter(prometheus.CounterOpts{
+// newLossCounters keeps the losses that are certain apart from those that are only possible, as when the session of a
+// mount that has only read expires.
+func newLossCounters(r prometheus.Registerer) (lostChanges, clientTimeouts prometheus.Counter) {
+	lostChanges = prometheus.NewCounter(prometheus.CounterOpts{
 		Name: "benchfs_cluster_lost_changes_total",
-		Help: "Times that a client has dropped acknowledged changes or may have in a timeout. Each node counts all.",
+		Help: "Times that a client has dropped acknowledged changes. Each node counts all.",
 	})
-	r.MustRegister(c)
-	return c
+	clientTimeouts = prometheus.NewCounter(prometheus.CounterOpts{
+		Name: "benchfs_cluster_client_timeouts_total",
+		Help: "Sessions that have timed out while their clients could have had unstored changes. Each node counts all.",
+	})
+	r.MustRegister(lostChanges, clientTimeouts)
+	return lostChanges, clientTimeouts
 }
 
 // RegisterRPC installs the methods by which mounts announce lost changes.
@@ -76,8 +82,8 @@ func (m *Monitor) relayLoss(ctx context.Context, r *wire.LostChanges) {
 }
 
 func (m *Monitor) recordLoss(r *wire.LostChanges) {
-	m.lostChanges.Add(float64(r.Count))
 	if r.Reason == "" {
+		m.clientTimeouts.Add(float64(r.Count))
 		text := fmt.Sprintf("the client %q has timed out, and may have lost changes; check what it was writing",
 			r.Client)
 		if r.Count > 1 {
@@ -86,6 +92,8 @@ func (m *Monitor) recordLoss(r *wire.LostChanges) {
 		m.events.append(wire.Event{Time: m.cfg.Now().UTC(), Level: "error", Text: text})
 		return
 	}
+
+	m.lostChanges.Add(float64(r.Count))
 
 	// The quotes keep a client's control characters from an operator's terminal.
 	names := fmt.Sprintf(" of %q: %q", r.Path, r.Reason)

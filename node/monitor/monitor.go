@@ -71,7 +71,7 @@ type Monitor struct {
 	dns       *nameserver.Server // nil if disabled
 	nginx     *nginx.Receiver    // nil if disabled
 
-	lostChanges prometheus.Counter
+	lostChanges, clientTimeouts prometheus.Counter
 }
 
 // Open checks the configuration, binds the optional listeners and loads the saved statistics.
@@ -87,7 +87,7 @@ func Open(ctx context.Context, cfg Config) (_ *Monitor, err error) {
 	}
 	m.loadZones()
 	m.registerGauges()
-	m.lostChanges = newLossCounter(cfg.Registry)
+	m.lostChanges, m.clientTimeouts = newLossCounters(cfg.Registry)
 	return m, nil
 }
 

@@ -39,6 +39,7 @@ var ruleScenarios = []struct {
 	{"slow disk", testSlowDiskRules, []string{"BenchFSDiskSlow", "instance_method:benchfs_rpc_request_seconds:p99_5m"}},
 	{"hung disk", testHungDiskAlert, []string{"BenchFSDiskHung"}},
 	{"lost changes", testLostChangesAlert, []string{"BenchFSChangesLost"}},
+	{"vanished writer", testVanishedWriterAlert, []string{"BenchFSClientTimedOut"}},
 	{"corruption", testCorruptionAlerts, []string{"BenchFSDataCorrupt", "BenchFSMetricsLost"}},
 	{"rejected samples", testRejectedSamplesAlert, []string{"BenchFSSamplesRejected"}},
 	{"certificate", testCertificateAlert, []string{"BenchFSCertificateExpiring"}},

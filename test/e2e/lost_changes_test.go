@@ -17,6 +17,8 @@ const (
 	// With fullDisk, a node accepts only writes so small that they go to its journal.
 	fullDisk  = "chunk.data.before-write=error(ENOSPC)"
 	slowWrite = "chunk.data.before-write=sleep(20ms)"
+
+	shortSessions = "BENCHFS_CLUSTER_SESSION_TIMEOUT=5s"
 )
 
 func installStore(t *testing.T, dir string) string {
@@ -214,28 +216,34 @@ func TestUnmountNamesFileLostInOutage(t *testing.T) {
 }
 
 // A mount that is killed, or exits while it is cut off, cannot announce anything itself.
-func TestLeaderAnnouncesVanishedWriter(t *testing.T) {
-	testVanishedWriter(t, func(name string) {
+func testVanishedWriterAlert(r *ruleTest) {
+	NeedMount(r.T)
+	c := r.up(1, "", shortSessions)
+	testVanishedWriter(r.T, c, func(name string) {
 		file, err := os.Create(name)
-		mustSucceed(t, err)
-		t.Cleanup(func() { _ = file.Close() })
-		mustSucceed(t, file.Sync())
+		r.check(err)
+		r.Cleanup(func() { _ = file.Close() })
+		r.check(file.Sync())
 		_, err = file.WriteString("buffered")
-		mustSucceed(t, err)
+		r.check(err)
 	})
+	r.awaitFiring("BenchFSClientTimedOut", "")
+	if text, _ := c.Get(0, "/metrics"); !strings.Contains(text, "benchfs_cluster_lost_changes_total 0\n") {
+		r.Error("a possible loss counts as a certain one")
+	}
+	r.awaitClear("BenchFSClientTimedOut")
 }
 
 // A store into a mapping needs no delegation, so the leader has no sign of it.
 func TestLeaderAnnouncesVanishedMapping(t *testing.T) {
 	tier.Require(t, tier.Long)
-	testVanishedWriter(t, func(name string) { startStoreInExisting(t, name) })
+	NeedMount(t)
+	t.Parallel()
+	testVanishedWriter(t, Up(t, 1, shortSessions), func(name string) { startStoreInExisting(t, name) })
 }
 
 // testVanishedWriter kills a mount once modify has changed an existing file in it.
-func testVanishedWriter(t *testing.T, modify func(name string)) {
-	NeedMount(t)
-	t.Parallel()
-	c := Up(t, 1, "BENCHFS_CLUSTER_SESSION_TIMEOUT=5s")
+func testVanishedWriter(t *testing.T, c *Cluster, modify func(name string)) {
 	fsys := c.Client()
 	mustSucceed(t, fsys.WriteFile("/file", make([]byte, 512<<10), 0o644), fsys.Close())
 	m := c.MountForeground()

@@ -58,7 +58,11 @@ groups:
       - alert: BenchFSChangesLost
         expr: max(increase(benchfs_cluster_lost_changes_total[1h])) > 0
         labels: {severity: critical}
-        annotations: {summary: 'A mount has lost writes or other changes that had succeeded for a program, or a mount or another writer has timed out and may have lost some. Run benchfs events for details.'}
+        annotations: {summary: 'A mount has lost writes or other changes that had succeeded for a program. Run benchfs events for details.'}
+      - alert: BenchFSClientTimedOut
+        expr: max(increase(benchfs_cluster_client_timeouts_total[1h])) > 0
+        labels: {severity: critical}
+        annotations: {summary: 'A mount or another writer has timed out. If a program there was writing, it may have lost changes. Run benchfs events for details.'}
       - alert: BenchFSMetricsLost
         expr: sum by (instance, code) (increase(benchfs_metrics_push_batches_total{code!="stored"}[15m])) > 0
         labels: {severity: warning}

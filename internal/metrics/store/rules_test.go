@@ -71,6 +71,7 @@ func TestBuiltinRules(t *testing.T) {
 			41,
 		},
 		{"BenchFSChangesLost", []string{`benchfs_cluster_lost_changes_total{instance="a"} 0x10 1x30`}, 11, 41},
+		{"BenchFSClientTimedOut", []string{`benchfs_cluster_client_timeouts_total{instance="a"} 0x10 1x30`}, 11, 41},
 		{"BenchFSDiskHung", []string{`benchfs_chunkstore_hung{instance="a",dir="d"} 0x10 1x9 0x20`}, 11, 20},
 		{
 			"BenchFSDataCorrupt",
