@@ -128,7 +128,7 @@ func (v *attachCmd) serve(ctx context.Context, spec stage.Spec, parent *daemoniz
 		return err
 	}
 	if !isContinued {
-		if err := source.Publish(fsys.WithContext(ctx)); err != nil {
+		if err := source.Publish(ctx, fsys); err != nil {
 			return err
 		}
 	}

@@ -3,6 +3,7 @@ package attach
 import (
 	"context"
 	"crypto/rand"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -21,6 +22,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -58,55 +60,92 @@ func Plan(ctx context.Context, spec stage.Spec) (*Attachment, error) {
 
 // Publish makes the source appear, at first only to this user. It replaces an empty directory, so that no mount has
 // cached anything about the new one.
-func (a *Attachment) Publish(fsys *client.FS) error {
+func (a *Attachment) Publish(ctx context.Context, fsys *client.FS) error {
 	dir := a.Source.Dir()
-	id := a.Secret.ID()
-	if a.Writable {
-		id = posix.WritablePrefix + id
-	}
-	temp := path.Join(path.Dir(dir), ".benchfs-attach-"+rand.Text())
 
 	// EREMOTE means that the parent is inside an attached tree. The next call fails likewise, and gets a clear
 	// message.
-	if err := fsys.MkdirAll(path.Dir(dir), 0o755); err != nil && !errors.Is(err, syscall.EREMOTE) {
+	if err := fsys.WithContext(ctx).MkdirAll(path.Dir(dir), 0o755); err != nil && !errors.Is(err, syscall.EREMOTE) {
 		return err
 	}
 
+	switch err := a.createTop(ctx, volume.Unwrap(fsys)); {
+	case err == nil:
+		return nil
+	case errors.Is(err, errReplaced):
+		return fmt.Errorf("cannot attach on %s: %w", filetree.Quote(dir), err)
+	case volume.IsErrno(err, syscall.ENOTEMPTY):
+		return fmt.Errorf("cannot attach on %s: it is not empty, or already attached", filetree.Quote(dir))
+	case volume.IsErrno(err, syscall.EREMOTE):
+		return fmt.Errorf("cannot attach on %s: it is inside an attached tree", filetree.Quote(dir))
+	default:
+		return &fs.PathError{Op: "attach on", Path: dir, Err: route.ToErrno(err)}
+	}
+}
+
+var errReplaced = errors.New("another process has replaced the new directory; " +
+	"attach below a directory in which others cannot rename your entries")
+
+// createTop creates the attached directory, and sets a.Dir.
+func (a *Attachment) createTop(ctx context.Context, v *volume.Volume) (err error) {
+	mutate := func(cmd command.Command) error {
+		_, err := v.Mutate(ctx, v.Cred(), cmd)
+		return err
+	}
+	final := command.At{Dir: posix.RootIno, Path: a.Source.Dir()}
+	temp := command.At{Dir: posix.RootIno, Path: path.Join(path.Dir(final.Path), ".benchfs-attach-"+rand.Text())}
+
 	// The directory gets its attribute under a temporary name. A mount that saw it without one would cache it as an
-	// ordinary empty directory. The rename also refuses, atomically, a place that has files or another attachment.
-	// The mode is private because the fetcher reads with this user's rights on behalf of all who can enter.
-	err := fsys.Mkdir(temp, 0o700)
-	if err == nil && a.Writable {
-		err = a.storeKey(fsys, temp)
-	}
-	if err == nil {
-		err = fsys.Setxattr(temp, posix.XattrAttachment, []byte(id), 0)
-	}
-	if err == nil {
-		err = fsys.Rename(temp, dir)
-	}
+	// ordinary empty directory. The mode is private because the fetcher reads with this user's rights on behalf of all
+	// who can enter.
+	created, err := v.Mutate(ctx, v.Cred(), &command.Mkdir{At: temp, Mode: 0o700})
 	if err != nil {
+		return err
+	}
+
+	// A user who may write to the parent can put another directory or a symlink under the temporary name, and would
+	// read the ID and the key there. So the attributes are set by inode number, and never through the name.
+	top := command.At{Dir: created.Attr.Ino}
+	defer func() {
 		// An attached directory does not count as empty, so the attribute is removed first. The errors are ignored,
-		// since the failure may have come before the directory or its attribute existed.
-		_ = fsys.Removexattr(temp, posix.XattrAttachment)
-		_ = fsys.Remove(temp)
-		if errors.Is(err, syscall.ENOTEMPTY) {
-			return fmt.Errorf("cannot attach on %s: it is not empty, or already attached", filetree.Quote(dir))
-		} else if errors.Is(err, syscall.EREMOTE) {
-			return fmt.Errorf("cannot attach on %s: it is inside an attached tree", filetree.Quote(dir))
+		// since the failure may have come before the attribute existed, or after the rename.
+		if err != nil {
+			_ = mutate(&command.RemoveXattr{At: top, Name: posix.XattrAttachment})
+			_ = mutate(&command.Unlink{At: temp, Dir: true})
 		}
+	}()
 
-		// The error is unwrapped to drop the temporary name, which means nothing to the user.
-		return &fs.PathError{Op: "attach on", Path: dir, Err: errors.Unwrap(err)}
+	id := a.Secret.ID()
+	if a.Writable {
+		id = posix.WritablePrefix + id
+		text, err := json.Marshal(a.makeKey())
+		if err != nil {
+			return fmt.Errorf("encode the key: %w", err)
+		}
+		if err := mutate(&command.SetXattr{At: top, Name: posix.XattrAttachmentKey, Value: text}); err != nil {
+			return err
+		}
+	}
+	if err := mutate(&command.SetXattr{At: top, Name: posix.XattrAttachment, Value: []byte(id)}); err != nil {
+		return err
 	}
 
-	// The inode identifies the attachment from now on, even if the directory is renamed or its name is reused. If
-	// this call fails, the rename is not undone, and the directory stays attached.
-	info, err := fsys.Lstat(dir)
-	if err == nil {
-		a.Dir = filetree.Attr(info).Ino
+	// The rename refuses, atomically, a place that has files or another attachment. But it moves whatever has the
+	// temporary name by now, and the user must not take another's files for the source.
+	if err := mutate(&command.Rename{Old: temp, New: final}); err != nil {
+		return err
 	}
-	return err
+	found, err := v.Lookup(ctx, &wire.LookupRequest{At: final, NoFollow: true, Cred: *v.Cred()})
+	if err != nil {
+		return err
+	}
+	if found.Attr.Ino != top.Dir {
+		return errReplaced
+	}
+
+	// The inode identifies the attachment from now on, even if the directory is renamed or its name is reused.
+	a.Dir = top.Dir
+	return nil
 }
 
 // Withdraw undoes Publish, unless the directory has been moved or replaced. It leaves a writable attachment, whose

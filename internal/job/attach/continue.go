@@ -32,14 +32,6 @@ func (a *Attachment) makeKey() key {
 	}
 }
 
-func (a *Attachment) storeKey(fsys *client.FS, dir string) error {
-	text, err := json.Marshal(a.makeKey())
-	if err != nil {
-		return fmt.Errorf("encode the key: %w", err)
-	}
-	return fsys.Setxattr(dir, posix.XattrAttachmentKey, text, 0)
-}
-
 // checkSameSource returns an error unless k and old describe the same source.
 func (k key) checkSameSource(old key) error {
 	if k.Source != old.Source || k.Only != old.Only {

@@ -132,7 +132,7 @@ func TestRestoreFillSkipsWritableAttachment(t *testing.T) {
 		// It has no fetcher, so an import would fail.
 		a := &Attachment{Secret: "secret", Writable: true}
 		a.Source.Route.Dir = "/out/d/data"
-		treetest.Must(t, a.Publish(j.fsys))
+		treetest.Must(t, a.Publish(t.Context(), j.fsys))
 
 		fill := j.destination.NewRestoreFill(j.fsys, []string{"d"}, func() bool { return false })
 		if err := fill.Run(t.Context()); err != nil || fill.Progress().Files != restoredFiles {

@@ -22,7 +22,7 @@ func (g *group) attachSource(ctx context.Context, a *attach.Attachment, userLimi
 
 	// The directory appears only once there are fetchers to serve it. Publish modifies the attachment, and
 	// therefore gets a copy: the nodes' states point to the original, which a relaunch may be encoding.
-	return new(*a).Publish(g.client.WithContext(ctx))
+	return new(*a).Publish(ctx, g.client)
 }
 
 // startFetchers divides the requests among the nodes that see the source. If none does, this process fetches.
