@@ -64,7 +64,7 @@ func TestLocationsOnTwoServers(t *testing.T) {
 		export BENCHFS_FAILPOINTS=publish.step.before=kill
 		! benchfs stage out `+peer+`:/in `+set+`3:/in || exit 1
 		unset BENCHFS_FAILPOINTS; fails 'also involves' benchfs drain recover `+set+`3
-		benchfs drain recover `+set+`3 `+peer)
+		benchfs drain recover `+set+`3 --with `+peer)
 	j.wait(0)
 	for _, name := range []string{"log", "report", "commands"} {
 		if strings.Contains(j.read(name), secret) {

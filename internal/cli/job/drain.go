@@ -85,8 +85,9 @@ func waitForDrain(ctx context.Context, a *app.App, force bool) error {
 }
 
 func recoverCommand(a *app.App) *cobra.Command {
-	return &cobra.Command{
-		Use:   "recover DST [OTHER...]",
+	var others []string
+	cmd := &cobra.Command{
+		Use:   "recover DST",
 		Short: "Complete what a killed job was publishing",
 		Long: `Run this before you read the destination of a job that was killed. If the job was
 putting files in place, this completes that step. If it was still copying its
@@ -97,15 +98,18 @@ DST is a directory or s3://BUCKET/PREFIX. No cluster is needed. The next job tha
 drains to DST does the same by itself. A stage-out to DST that is still running
 is treated as killed, and fails.
 
-If the job had several destinations, the step is completed at all of them. If one
-of them needs other S3 settings than DST, such as a profile, give its URL as OTHER.`,
+If the job had several destinations, the step is completed at all of them. Name
+each of the others with --with, as the job did, or the command fails.`,
 		Example: `  benchfs drain recover ~/runs/42
+  benchfs drain recover ~/runs/42 --with ~/logs/42
   benchfs drain recover --json 's3://results/run7?profile=site'`,
-		Args: cobra.MinimumNArgs(1),
+		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return recoverDestination(cmd.Context(), a, args[0], args[1:])
+			return recoverDestination(cmd.Context(), a, args[0], others)
 		},
 	}
+	cmd.Flags().StringArrayVar(&others, "with", nil, "another destination `DST` of the same job; may be repeated")
+	return cmd
 }
 
 // recovery is the output of 'drain recover --json'. Its paths are absolute, or S3 URLs.
@@ -127,18 +131,20 @@ type keptSet struct {
 }
 
 func recoverDestination(ctx context.Context, a *app.App, arg string, others []string) error {
-	// 'recover runs/*' must not seem to have recovered them all.
+	var peers []string
 	for _, other := range others {
-		if _, settings := store.SplitSettings(other); settings == "" {
-			return app.Usagef("%s is not a URL with settings; recover one destination at a time", filetree.Quote(other))
+		spec, err := stage.ParseOut(other)
+		if err != nil {
+			return app.AsUsage(err)
 		}
+		peers = append(peers, spec.External)
 	}
 
 	top, location, err := locateDestination(ctx, arg)
 	if err != nil {
 		return err
 	}
-	r, err := publish.Recover(ctx, location, others...)
+	r, err := publish.Recover(ctx, location, peers...)
 	for _, line := range r.Warnings {
 		a.Warn(line)
 	}

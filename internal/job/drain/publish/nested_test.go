@@ -3,9 +3,12 @@ package publish
 import (
 	"context"
 	"fmt"
+	"os"
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/benchfs/benchfs/internal/job/store"
 )
 
 func TestNestedDrainsNeverStopEachOther(t *testing.T) { testNested(t, local) }
@@ -123,7 +126,23 @@ func TestConflictsOfOtherDestinationsAreNamed(t *testing.T) {
 			opened.location.Path += "/run"
 		}
 		var said string
-		opened.open(Options{Job: "next", Exclusive: true, Warn: func(line string) { said += line }})
+		o := Options{Job: "next", Exclusive: true, Warn: func(line string) { said += line }}
+
+		// The record may be forged, so it must not lead the job to a place that the user has not named.
+		unnamed := map[string]*site{"peer": edited, "inner": first}[relation]
+		before, err := os.ReadDir(unnamed.join(store.WorkDir))
+		must(t, err)
+		_, err = opened.openAs(&actor{}, o)
+		if err == nil || !strings.Contains(err.Error(), "also involves '"+unnamed.location.Address()) {
+			t.Fatalf("at the %s destination, a job without peers got %v", relation, err)
+		}
+		after, err := os.ReadDir(unnamed.join(store.WorkDir))
+		if err != nil || fmt.Sprint(after) != fmt.Sprint(before) {
+			t.Errorf("the work area of an unnamed destination has changed from %v to %v: %v", before, after, err)
+		}
+
+		o.Peers = []string{unnamed.location.Address()}
+		opened.open(o)
 		if !strings.Contains(said, edited.join("run/f.benchfs-conflict-")) {
 			t.Errorf("at the %s destination, the job said %q", relation, said)
 		}

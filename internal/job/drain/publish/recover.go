@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
@@ -269,6 +270,9 @@ func (d *Dest) recoverItem(ctx context.Context, it item) error {
 	if t == nil {
 		return err
 	}
+	if err := d.checkPeers(t); err != nil {
+		return err
+	}
 
 	// The group keeps the order of the commit, so that an abort removes the deciding record first. A peer without the
 	// transaction has finished or aborted it. One that cannot be reached may hold the decision, and so is an error.
@@ -278,7 +282,7 @@ func (d *Dest) recoverItem(ctx context.Context, it item) error {
 			continue
 		}
 
-		other, err := seizePeer(ctx, p, append([]string{d.location.Address()}, d.peers...))
+		other, err := seizePeer(ctx, p)
 		if err != nil {
 			return fmt.Errorf("recover another destination of the same commit: %w", err)
 		}
@@ -309,6 +313,25 @@ func (d *Dest) recoverItem(ctx context.Context, it item) error {
 		}
 	}
 	return nil
+}
+
+// checkPeers returns an error unless the user has named all other destinations of t's commit. Anyone who can write to
+// the work area may have forged the record. It must not choose the directories, buckets or servers that this process
+// opens with the user's credentials. The addresses are compared as text, since resolving one would already follow it.
+func (d *Dest) checkPeers(t *txn) error {
+	var unnamed []string
+	for _, p := range t.Peers {
+		if p.ID != t.item.id && p.Location != d.location.Address() && !slices.Contains(d.peers, p.Location) {
+			unnamed = append(unnamed, filetree.Quote(p.Location))
+		}
+	}
+	if len(unnamed) == 0 {
+		return nil
+	}
+
+	return fmt.Errorf("an unfinished commit also involves %s; if your job has written there, run the same job again, "+
+		"or 'benchfs drain recover' with --with for each; otherwise the commit is forged, so move %s away",
+		strings.Join(unnamed, ", "), store.WorkDir)
 }
 
 // explainRecovery tells the way out of a failure that every later job would meet too.
@@ -371,9 +394,9 @@ func (t *txn) readState(ctx context.Context) error {
 	return err
 }
 
-// seizePeer is seize at another destination, which the caller must close. The record is trusted only for its path.
-func seizePeer(ctx context.Context, p peer, given []string) (*txn, error) {
-	location, err := access.LocateRecorded(ctx, p.Location, given)
+// seizePeer is seize at another destination, which the caller must close. p must have passed checkPeers.
+func seizePeer(ctx context.Context, p peer) (*txn, error) {
+	location, err := access.Locate(ctx, p.Location)
 	if err != nil {
 		return nil, ignoreMissing(err)
 	}

@@ -40,7 +40,13 @@ func (l *lastRound) handleFailure(ctx context.Context, cause error) {
 		}
 		p.result.Missing = append(p.result.Missing, p.listMissing()...)
 
-		command := "'benchfs drain recover " + p.spec.External + "'"
+		command := "'benchfs drain recover " + p.spec.External
+		for _, other := range l.all {
+			if other.spec.External != p.spec.External {
+				command += " --with " + other.spec.External
+			}
+		}
+		command += "'"
 		switch {
 		case p.dest == nil || errors.Is(cause, publish.ErrSuperseded):
 			// This job may not write there.

@@ -4,16 +4,12 @@ package access
 import (
 	"context"
 	"errors"
-	"fmt"
 	"os"
 	"path"
-	"slices"
 	"strings"
 
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/internal/base/s3client"
-	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/store/dir"
 	"github.com/benchfs/benchfs/internal/job/store/s3"
@@ -28,29 +24,6 @@ func Locate(ctx context.Context, external string) (store.Location, error) {
 
 	err = s3.Connect(ctx, &l)
 	return l, err
-}
-
-// LocateRecorded is [Locate] for a destination whose address comes from a file that others may have written. It must
-// not let them choose a server, a profile or who pays. So its settings must be the defaults, or those of an address
-// that the user has given.
-func LocateRecorded(ctx context.Context, address string, given []string) (store.Location, error) {
-	if store.IsRclone(address) {
-		return store.Location{}, store.ErrReadOnly
-	}
-	l, err := store.ParseAddress(address)
-	if err != nil {
-		return l, err
-	}
-
-	isGiven := slices.ContainsFunc(given, func(address string) bool {
-		other, err := store.ParseAddress(address)
-		return err == nil && other.Settings == l.Settings
-	})
-	if l.Settings != (s3client.Settings{}) && !isGiven {
-		return l, fmt.Errorf("it also involves %s; if that is yours, run the same job again, "+
-			"or append it to 'benchfs drain recover DST'", filetree.Quote(address))
-	}
-	return Locate(ctx, address)
 }
 
 // LocateSource is like [Locate] for something that must exist and be readable. If that is one file or object, it
