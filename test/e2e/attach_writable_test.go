@@ -215,5 +215,9 @@ func TestMountCannotAttach(t *testing.T) {
 		refused 'getxattr("data", a + ".key")'
 		refused 'setxattr("data", a + ".key", b"{}")'
 		refused 'getxattr(".", "user.benchfs.staged.source0")'
-		refused 'setxattr(".", "user.benchfs.staged.source0", b"{}")'`)
+		refused 'setxattr(".", "user.benchfs.staged.source0", b"{}")'
+
+		# A modified client could do all that with any certificate.
+		cp $BENCHFS_SECRET_FILE mine/secret
+		fails 'secret of a job' benchfs tls issue mine guest --read-only`)
 }

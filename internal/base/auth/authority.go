@@ -73,10 +73,18 @@ func selfSign(c *x509.Certificate, key crypto.Signer) (*Authority, error) {
 }
 
 // LoadAuthority loads the CA that [NewAuthority] created in dir. If dir has a shared secret instead, it
-// returns the CA that is derived from that, and writes its certificate to ca.pem.
+// returns the CA that is derived from that, and writes its certificate to ca.pem. It refuses the secret of a job.
 func LoadAuthority(dir string) (*Authority, error) {
 	if _, err := os.Stat(filepath.Join(dir, "ca.key")); errors.Is(err, fs.ErrNotExist) {
-		a, err := deriveAuthority(filepath.Join(dir, SecretName))
+		secret, err := readSecret(filepath.Join(dir, SecretName))
+		if err != nil {
+			return nil, err
+		}
+		if bytes.HasPrefix(secret, []byte(jobSecretPrefix)) {
+			return nil, errJobSecret
+		}
+
+		a, err := expandSecret(secret)
 		if err != nil {
 			return nil, err
 		}
@@ -199,6 +207,17 @@ func writeKeyPair(dir, name string, der []byte, key crypto.Signer) error {
 // GenerateSecret returns the content of a new secret file.
 func GenerateSecret() string { return rand.Text() + rand.Text() + "\n" }
 
+// jobSecretPrefix marks the secret of a job's own cluster, wherever it is copied.
+const jobSecretPrefix = "benchfs-job-"
+
+var errJobSecret = errors.New("this is the secret of a job, whose cluster cannot restrict a certificate; " +
+	"to share files with other users, start a cluster with 'benchfs up'")
+
+// GenerateJobSecret returns a secret for which [LoadAuthority] issues no certificates. Any client of a job's cluster
+// can learn the secrets of the job's sources and destinations, and so read or forge their files. The restrictions of a
+// certificate would not hold there.
+func GenerateJobSecret() string { return jobSecretPrefix + rand.Text() + rand.Text() }
+
 // CreateSecret writes a new shared secret to a file that only this user can read. It fails if the file
 // exists.
 func CreateSecret(file string) error {
@@ -210,8 +229,8 @@ func CreateSecret(file string) error {
 	return errors.Join(err, f.Sync(), f.Close())
 }
 
-// deriveAuthority derives a CA deterministically from a shared secret (HKDF-SHA256, Ed25519).
-func deriveAuthority(file string) (*Authority, error) {
+// readSecret returns a shared secret without surrounding white space.
+func readSecret(file string) ([]byte, error) {
 	secret, err := os.ReadFile(file)
 	if err != nil {
 		return nil, err
@@ -220,10 +239,10 @@ func deriveAuthority(file string) (*Authority, error) {
 	if len(secret) < minSecretBytes {
 		return nil, fmt.Errorf("%s: secret is too short: %d bytes, need at least %d", file, len(secret), minSecretBytes)
 	}
-	return expandSecret(secret)
+	return secret, nil
 }
 
-// expandSecret is deriveAuthority for the secret itself, without surrounding white space.
+// expandSecret derives a CA deterministically from a shared secret (HKDF-SHA256, Ed25519).
 func expandSecret(secret []byte) (*Authority, error) {
 	seed, err := hkdf.Key(sha256.New, secret, nil, "benchfs cluster secret", ed25519.SeedSize)
 	if err != nil {
@@ -239,7 +258,11 @@ func expandSecret(secret []byte) (*Authority, error) {
 
 // deriveFromSecret issues a fresh node certificate with the CA of a shared secret.
 func deriveFromSecret(file string) (*keyMaterial, error) {
-	a, err := deriveAuthority(file)
+	secret, err := readSecret(file)
+	if err != nil {
+		return nil, err
+	}
+	a, err := expandSecret(secret)
 	if err != nil {
 		return nil, err
 	}

@@ -29,7 +29,8 @@ func PlanDestination(ctx context.Context, l store.Location, proofDir string) (*A
 func nameRecord(i int) string { return posix.XattrSyncStatePrefix + "source" + strconv.Itoa(i) }
 
 // Record notes in the cluster that stubs may name a, so that the job's later coordinators serve it too. The record
-// includes the secret, so the cluster must be the job's own. Calls may be repeated, but not concurrent.
+// includes the secret, so the cluster must be the job's own, which has no restricted clients. Calls may be repeated,
+// but not concurrent.
 func (a *Attachment) Record(fsys *client.FS) error {
 	recorded, err := ListRecorded(fsys)
 	if err != nil || slices.ContainsFunc(recorded, a.HasSameID) {

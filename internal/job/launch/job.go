@@ -206,7 +206,8 @@ func (j *Job) prepare(ctx context.Context) (p control.Plan, err error) {
 	if err := setSettings(&p, j.Settings, len(j.Allocation.Nodes)); err != nil {
 		return p, err
 	}
-	p.Secret, p.SecretFile = rand.Text()+rand.Text(), filepath.Join(p.Dir, nodedir.SecretPrefix+id)
+	p.Secret = auth.GenerateJobSecret()
+	p.SecretFile = filepath.Join(p.Dir, nodedir.SecretPrefix+id)
 	if slices.ContainsFunc(slices.Concat(j.StageIn, j.StageOut, j.Attach), stage.Spec.IsS3) {
 		p.Env = append(p.Env, "PATH="+os.Getenv("PATH")) // for a profile's credential_process, and rclone
 	}

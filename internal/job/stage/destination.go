@@ -19,7 +19,7 @@ import (
 
 // DestinationSecret returns the secret under which a drain's destination is served as the source of released files.
 // All coordinators of a job derive the same one. It may be guessed, since only the job can reach its cluster,
-// and its mounts let nobody attach an ID.
+// for which no certificates are issued, and its mounts let nobody attach an ID.
 func DestinationSecret(l store.Location) wire.AttachmentSecret {
 	return wire.AttachmentSecret(fmt.Sprintf("drain-%x", l.RealPath())) // JSON would mangle a path that is not UTF-8
 }
