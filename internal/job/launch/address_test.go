@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 func TestUnusableAddresses(t *testing.T) {
@@ -12,7 +13,7 @@ func TestUnusableAddresses(t *testing.T) {
 			{Hello: control.Hello{Node: "a", RPC: a}}, {Hello: control.Hello{Node: "b", RPC: b}},
 		})
 	}
-	must(t, check("10.0.0.1:1", "10.0.0.2:1"), check("a:1", "b:1"), check("127.0.0.1:1", "127.0.0.1:3"))
-	wantError(t, check("10.0.0.1:1", "10.0.0.1:3"), "a and b are the same host")
-	wantError(t, check("localhost:1", "10.0.0.2:1"), "a has a loopback address")
+	treetest.Must(t, check("10.0.0.1:1", "10.0.0.2:1"), check("a:1", "b:1"), check("127.0.0.1:1", "127.0.0.1:3"))
+	treetest.WantError(t, check("10.0.0.1:1", "10.0.0.1:3"), "a and b are the same host")
+	treetest.WantError(t, check("localhost:1", "10.0.0.2:1"), "a has a loopback address")
 }

@@ -22,6 +22,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/launch/control"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/mount/mountproc"
+	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 // fakeAgent answers requests in memory, or hangs while it is down.
@@ -66,7 +67,7 @@ func attachFakes(t *testing.T, agents ...*fakeAgent) *group {
 	for i, a := range agents {
 		h := control.Hello{Node: fmt.Sprint("cn", i), Control: "agent", HasMount: true}
 		g.nodes = append(g.nodes, &node{Hello: h, http: &http.Client{Transport: a}})
-		must(t, g.attach(t.Context(), g.nodes[i]))
+		treetest.Must(t, g.attach(t.Context(), g.nodes[i]))
 	}
 	return g
 }
@@ -75,14 +76,14 @@ func endJob(t *testing.T, g *group) *verdict {
 	s := newFinalizer(g, []stage.Spec{{Path: "/out"}})
 	s.awaitWriters(t.Context(), time.Minute)
 	s.finalize(t.Context())
-	must(t, g.stop(true))
+	treetest.Must(t, g.stop(true))
 	return s.assess()
 }
 
 func TestPingPassesOnItsCursor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := attachFakes(t, &fakeAgent{events: []string{"daemon ended"}})
-		must(t, g.ping(t.Context(), g.nodes[0]))
+		treetest.Must(t, g.ping(t.Context(), g.nodes[0]))
 		if got := g.events.Load(); got != 1 {
 			t.Errorf("two pings have reported %d events, want the agent's one", got)
 		}
@@ -159,7 +160,7 @@ func TestStopReplacesOnlyDeadAgent(t *testing.T) {
 			}
 		}
 		dead.exited.Store(true)
-		must(t, g.stop(false))
+		treetest.Must(t, g.stop(false))
 		if relaunched[0].Load() || !relaunched[1].Load() {
 			t.Errorf("relaunched the stopped agent: %t; the dead one: %t", relaunched[0].Load(), relaunched[1].Load())
 		}

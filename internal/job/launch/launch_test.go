@@ -13,6 +13,7 @@ import (
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/job/launch/control"
 	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 func TestPlanCarriesSettings(t *testing.T) {
@@ -24,12 +25,12 @@ func TestPlanCarriesSettings(t *testing.T) {
 		t.Setenv(name, "1")
 	}
 	settings, err := LoadSettings()
-	must(t, err)
+	treetest.Must(t, err)
 	config.Set(settings, &settings.Storage.Replicas, 3) // as --replicas does
 
 	var p control.Plan
-	wantError(t, setSettings(&p, settings, 2), "exceeds the number of nodes (2)")
-	must(t, setSettings(&p, settings, 3))
+	treetest.WantError(t, setSettings(&p, settings, 2), "exceeds the number of nodes (2)")
+	treetest.Must(t, setSettings(&p, settings, 3))
 	for name, want := range forwarded {
 		if slices.Contains(p.Env, name+"=1") != want {
 			t.Errorf("%s: want it forwarded: %t", name, want)
@@ -38,7 +39,7 @@ func TestPlanCarriesSettings(t *testing.T) {
 
 	t.Setenv("BENCHFS_NODE_DATA_DIR", "/x")
 	_, err = LoadSettings()
-	wantError(t, err, "BENCHFS_NODE_DATA_DIR cannot be applied")
+	treetest.WantError(t, err, "BENCHFS_NODE_DATA_DIR cannot be applied")
 }
 
 func TestOnlySecondInterruptAbortsStageOut(t *testing.T) {
@@ -61,7 +62,7 @@ func TestOnlySecondInterruptAbortsStageOut(t *testing.T) {
 func TestFailedNodeCancelsStart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := []*node{{Hello: control.Hello{Node: "slow"}}, {Hello: control.Hello{Node: "bad"}}}
-		wantError(t, startAll(t.Context(), nodes, func(ctx context.Context, n *node) error {
+		treetest.WantError(t, startAll(t.Context(), nodes, func(ctx context.Context, n *node) error {
 			if n.Node == "slow" {
 				<-ctx.Done()
 			}
@@ -90,7 +91,7 @@ func TestProbesLeaveDrainedDirectoryAlone(t *testing.T) {
 	}
 
 	remove()
-	must(t, os.Remove(staging))
+	treetest.Must(t, os.Remove(staging))
 	if len(control.ListUnseen(probes)) != 1 {
 		t.Error("a missing staging directory went unnoticed")
 	}

@@ -10,12 +10,13 @@ import (
 	"github.com/benchfs/benchfs/internal/job/launch/process"
 	"github.com/benchfs/benchfs/internal/job/launch/rendezvous"
 	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 func TestCheckArguments(t *testing.T) {
 	dir := t.TempDir()
 	t.Chdir(t.TempDir())
-	must(t, os.Symlink("fs", dir+"/link"), os.WriteFile(dir+"/file", nil, 0o666))
+	treetest.Must(t, os.Symlink("fs", dir+"/link"), os.WriteFile(dir+"/file", nil, 0o666))
 	out := func(external, path string) []stage.Spec {
 		return []stage.Spec{{Out: true, External: dir + external, Path: path}}
 	}
@@ -28,16 +29,16 @@ func TestCheckArguments(t *testing.T) {
 		"would hide":               {Mount: dir},
 		"working directory":        {Mount: os.Getenv("PWD")},
 	} {
-		wantError(t, j.checkArguments(t.Context(), dir+"/data"), want)
+		treetest.WantError(t, j.checkArguments(t.Context(), dir+"/data"), want)
 	}
 	j := Job{Mount: dir + "/fs", StageOut: out("/fs2", "/"), Report: dir + "/fs2/job.html"}
-	must(t, j.checkArguments(t.Context(), dir+"/data"))
+	treetest.Must(t, j.checkArguments(t.Context(), dir+"/data"))
 }
 
 func TestCheckCommand(t *testing.T) {
 	dir := t.TempDir()
 	t.Chdir(dir)
-	must(t, os.WriteFile("text", nil, 0o644))
+	treetest.Must(t, os.WriteFile("text", nil, 0o644))
 	for command, want := range map[string]int{
 		"sh": 0, "fs/staged": 0, "no-such-program": process.ExitNotFound, "./none": process.ExitNotFound,
 		"./text": process.ExitNotExecutable,
@@ -68,20 +69,20 @@ func TestNestedResults(t *testing.T) {
 
 func TestRendezvousFileStaysOutOfData(t *testing.T) {
 	dir := filetree.RealPath(t.TempDir())
-	must(t, os.Mkdir(dir+"/data", 0o700), os.Symlink("data", dir+"/link"))
+	treetest.Must(t, os.Mkdir(dir+"/data", 0o700), os.Symlink("data", dir+"/link"))
 	specs := []stage.Spec{{External: dir + "/data", Path: "/data"}}
 	for _, j := range []Job{{Attach: specs}, {StageIn: specs}, {StageOut: specs}} {
 		j.Log = io.Discard
 		for _, place := range []string{"/data", "/data/new/meet", "/link/meet"} {
 			j.Rank = findRankAt(t, dir+place)
-			if j.RunInstance(t.Context(), func(err error) { wantError(t, err, "among its data") }) != 1 {
+			if j.RunInstance(t.Context(), func(err error) { treetest.WantError(t, err, "among its data") }) != 1 {
 				t.Errorf("%s is accepted", place)
 			}
 		}
 
 		for _, place := range []string{"", "/data2"} {
 			j.Rank = findRankAt(t, dir+place)
-			must(t, j.checkRendezvous())
+			treetest.Must(t, j.checkRendezvous())
 			j.markOwnPaths(nil)
 			if !slices.Contains(specs[0].Job.Excluded, j.Rank.LocateFile()) {
 				t.Errorf("a symlink can reach the rendezvous file in %s", j.Rank.Directory())
@@ -93,6 +94,6 @@ func TestRendezvousFileStaysOutOfData(t *testing.T) {
 // findRankAt returns the first of two instances that meet at place.
 func findRankAt(t *testing.T, place string) *rendezvous.Rank {
 	rank, err := rendezvous.FindRank(rendezvous.RankFlags{Rank: new(0), Nodes: 2, Rendezvous: place})
-	must(t, err)
+	treetest.Must(t, err)
 	return rank
 }

@@ -1,4 +1,5 @@
-// Package treetest creates and compares small local trees, for the tests of the packages that copy files.
+// Package treetest creates and compares small local trees, for the tests of the packages that copy files. It also
+// has the checks of errors that those tests share.
 package treetest
 
 import (
@@ -25,6 +26,14 @@ func Must(t *testing.T, errs ...error) {
 	t.Helper()
 	if err := errors.Join(errs...); err != nil {
 		t.Fatal(err)
+	}
+}
+
+// WantError fails the test unless err is an error whose message contains text.
+func WantError(t *testing.T, err error, text string) {
+	t.Helper()
+	if err == nil || !strings.Contains(err.Error(), text) {
+		t.Errorf("error = %v, want %q", err, text)
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 func TestChooseAddress(t *testing.T) {
@@ -39,6 +40,6 @@ func TestChooseAddress(t *testing.T) {
 }
 
 func TestUnreachablePeer(t *testing.T) {
-	must(t, checkReachable(t.Context(), "a:1", []string{"127.0.0.1:1", "a:1"}))
-	wantError(t, checkReachable(t.Context(), "a:1", []string{"a:1", "no..name:1"}), "--interface")
+	treetest.Must(t, checkReachable(t.Context(), "a:1", []string{"127.0.0.1:1", "a:1"}))
+	treetest.WantError(t, checkReachable(t.Context(), "a:1", []string{"a:1", "no..name:1"}), "--interface")
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/internal/job/launch/control"
 	"github.com/benchfs/benchfs/internal/job/launch/nodedir"
+	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 func newPlan(t *testing.T) control.Plan {
@@ -28,9 +29,9 @@ func newPlan(t *testing.T) control.Plan {
 // newIdleAgent returns an agent that has started neither a daemon nor a mount.
 func newIdleAgent(t *testing.T) (*agent, *nodedir.Dir) {
 	dir, err := nodedir.Open(newPlan(t))
-	must(t, err)
+	treetest.Must(t, err)
 	a, err := newAgent(dir, "", "")
-	must(t, err)
+	treetest.Must(t, err)
 	return a, dir
 }
 
@@ -47,7 +48,7 @@ func TestAbandonedAgentKeepsResults(t *testing.T) {
 	} {
 		a, dir := newIdleAgent(t)
 		a.plan.Mode, dir.Plan.Mode, a.state.Takeover = row.mode, row.mode, row.stageOut
-		must(t, a.cleanUp())
+		treetest.Must(t, a.cleanUp())
 		if data, secret := exists(dir.Path), exists(a.plan.SecretFile); data != row.data || secret != row.secret {
 			t.Errorf("%+v: data remains: %t, secret remains: %t", row, data, secret)
 		}
@@ -58,7 +59,7 @@ func TestAgentProtocol(t *testing.T) {
 	a, dir := newIdleAgent(t)
 	defer dir.Close()
 	credentials, err := auth.Open(auth.Files{Secret: a.plan.SecretFile})
-	must(t, err)
+	treetest.Must(t, err)
 	a.credentials = credentials
 	server := httptest.NewUnstartedServer(a.routes())
 	server.Listener = tls.NewListener(server.Listener, credentials.TLSConfig())
@@ -70,22 +71,22 @@ func TestAgentProtocol(t *testing.T) {
 
 	a.events.add("daemon ended")
 	first, err := control.MethodPing.Post(t.Context(), to, control.PingRequest{})
-	must(t, err)
+	treetest.Must(t, err)
 	second, err := control.MethodPing.Post(t.Context(), to, control.PingRequest{Seen: first.Seen})
-	must(t, err)
+	treetest.Must(t, err)
 	if got := append(first.Events, second.Events...); !slices.Equal(got, []string{"daemon ended"}) {
 		t.Errorf("events = %q, want the agent's event, once", got)
 	}
 
 	_, err = control.MethodStop.Post(t.Context(), to, control.StopRequest{Keep: true})
-	must(t, err)
+	treetest.Must(t, err)
 	if !exists(dir.Path) {
 		t.Error("the data was not kept")
 	}
 	_, err = control.MethodStart.Post(t.Context(), to, control.StartRequest{})
-	wantError(t, err, "the node is stopping")
+	treetest.WantError(t, err, "the node is stopping")
 	_, err = control.MethodMount.Post(t.Context(), to, control.MountRequest{})
-	wantError(t, err, "the node is stopping")
+	treetest.WantError(t, err, "the node is stopping")
 }
 
 // srun passes on the variables from which the coordinator has got the settings, and which flags may have overridden.
@@ -93,7 +94,7 @@ func TestPlanOverridesInheritedVariables(t *testing.T) {
 	t.Setenv("BENCHFS_STORAGE_REPLICAS", "1")
 	t.Setenv("BENCHFS_METRICS_LOCAL_HTTP", "1")
 	settings, err := config.Load(os.DevNull, os.Environ())
-	must(t, err)
+	treetest.Must(t, err)
 	config.Set(settings, &settings.Storage.Replicas, 3) // as --replicas does
 
 	p := newPlan(t)
@@ -101,14 +102,14 @@ func TestPlanOverridesInheritedVariables(t *testing.T) {
 	p.Outage = time.Minute
 	p.Settings = settings
 	text, err := json.Marshal(p)
-	must(t, err)
+	treetest.Must(t, err)
 	p, err = readPlan(strings.NewReader(string(text)))
-	must(t, err)
+	treetest.Must(t, err)
 	d := &daemon{plan: p, dir: t.TempDir(), host: "127.0.0.1", bindHost: "127.0.0.1", port: minPort}
 	n, err := d.configure(nil)
-	must(t, err)
+	treetest.Must(t, err)
 	cfg, err := n.LoadWithEnv()
-	must(t, err)
+	treetest.Must(t, err)
 	if cfg.Storage.Replicas != 3 || !cfg.Metrics.LocalHTTP {
 		t.Errorf("the daemon would have %d replicas and local_http = %t", cfg.Storage.Replicas, cfg.Metrics.LocalHTTP)
 	}
@@ -116,17 +117,22 @@ func TestPlanOverridesInheritedVariables(t *testing.T) {
 
 func TestAgentOfExistingNodeKeepsItsInterface(t *testing.T) {
 	settings, err := config.Load(os.DevNull, nil)
-	must(t, err)
+	treetest.Must(t, err)
 	p := newPlan(t)
 	p.Mode = control.ModeService
 	p.Settings = settings
 	first := &daemon{plan: p, dir: t.TempDir(), host: "127.0.0.2", bindHost: "127.0.0.2", port: minPort}
 	_, err = first.configure(nil)
-	must(t, err)
+	treetest.Must(t, err)
 
 	second := &daemon{plan: first.plan, dir: first.dir}
-	must(t, second.openService())
+	treetest.Must(t, second.openService())
 	if second.bindHost != first.bindHost {
 		t.Errorf("the agent listens on %q, want %q", second.bindHost, first.bindHost)
 	}
+}
+
+func exists(name string) bool {
+	_, err := os.Lstat(name)
+	return err == nil
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/launch/control"
 	"github.com/benchfs/benchfs/internal/mount/activity"
+	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 // startTask runs script in a shell with a session of its own, which then waits until the test ends.
@@ -19,10 +20,10 @@ func startTask(t *testing.T, script string, env ...string) (pid int) {
 	cmd.Env, cmd.SysProcAttr = env, &syscall.SysProcAttr{Setsid: true}
 	in, inErr := cmd.StdinPipe()
 	ready, err := cmd.StderrPipe()
-	must(t, inErr, err, cmd.Start())
+	treetest.Must(t, inErr, err, cmd.Start())
 	t.Cleanup(func() { _, _ = in.Close(), cmd.Wait() })
 	_, err = ready.Read(make([]byte, 1))
-	must(t, err)
+	treetest.Must(t, err)
 	return cmd.Process.Pid
 }
 

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 func TestAgentTellsOutageFromEnd(t *testing.T) {
@@ -49,7 +50,7 @@ func TestAgentTellsOutageFromEnd(t *testing.T) {
 				}
 			}()
 			_, err := w.Admit(LivenessPort{ID: "b"})
-			wantError(t, err, "another coordinator")
+			treetest.WantError(t, err, "another coordinator")
 			w.AwaitLoss(ctx, timeout)
 			if time.Since(start).Truncate(5*time.Second) != row.want {
 				t.Errorf("%s: gave up after %v, want %v", name, time.Since(start), row.want)
@@ -62,12 +63,12 @@ func TestLivenessPortRejectsWrongID(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	b, err := OpenLivenessPort(ctx, true, "")
-	must(t, err)
+	treetest.Must(t, err)
 	b.ID = strings.Repeat("x", len(b.ID))
 	conn, err := dialLivenessPort(ctx, b)
-	must(t, err)
+	treetest.Must(t, err)
 	defer conn.Close()
-	must(t, conn.SetDeadline(time.Now().Add(time.Minute)))
+	treetest.Must(t, conn.SetDeadline(time.Now().Add(time.Minute)))
 	if _, err := conn.Read(make([]byte, 1)); err != io.EOF {
 		t.Errorf("Read = %v, want the liveness port to disconnect", err)
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 func TestAgentRequestsSurviveKeyRenewal(t *testing.T) {
@@ -15,12 +16,12 @@ func TestAgentRequestsSurviveKeyRenewal(t *testing.T) {
 		t.Skip("needs the failpoints build tag")
 	}
 	secret := t.TempDir() + "/secret"
-	must(t, auth.CreateSecret(secret), failpoint.Set("tls.key.records", "count(40)"))
+	treetest.Must(t, auth.CreateSecret(secret), failpoint.Set("tls.key.records", "count(40)"))
 	defer failpoint.Set("tls.key.records", "")
 	credentials, err := auth.Open(auth.Files{Secret: secret})
-	must(t, err)
+	treetest.Must(t, err)
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	treetest.Must(t, err)
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		_, _ = io.WriteString(w, r.RemoteAddr)
 	})}
@@ -31,9 +32,9 @@ func TestAgentRequestsSurviveKeyRenewal(t *testing.T) {
 	sources := map[string]bool{}
 	for range 200 {
 		resp, err := coordinator.Post("https://"+l.Addr().String(), "", nil)
-		must(t, err)
+		treetest.Must(t, err)
 		source, err := io.ReadAll(resp.Body)
-		must(t, err, resp.Body.Close())
+		treetest.Must(t, err, resp.Body.Close())
 		sources[string(source)] = true
 	}
 	if len(sources) < 5 || len(sources) > 100 {

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 func TestOpenNodeDirRefuses(t *testing.T) {
@@ -16,17 +17,18 @@ func TestOpenNodeDirRefuses(t *testing.T) {
 		t.Helper()
 		p.Mode = m
 		_, err := Open(p)
-		wantError(t, err, want)
+		treetest.WantError(t, err, want)
 	}
 	refuse(control.ModeSalvage, "no data to salvage")
 	p.Mode = control.ModeService
 	dir, err := Open(p)
-	must(t, err)
+	treetest.Must(t, err)
 	refuse(control.ModeService, "another benchfs process")
-	must(t, os.Mkdir(dir.Path+"/data", 0o700), os.WriteFile(dir.Path+"/data/identity.json", nil, 0o600), dir.Close())
+	treetest.Must(t, os.Mkdir(dir.Path+"/data", 0o700))
+	treetest.Must(t, os.WriteFile(dir.Path+"/data/identity.json", nil, 0o600), dir.Close())
 	refuse(control.ModeSalvage, "was not created by 'benchfs run'")
 	p.Secret += "other"
 	refuse(control.ModeService, "differs from the launching host's")
-	must(t, os.Chmod(p.Dir, 0o777))
+	treetest.Must(t, os.Chmod(p.Dir, 0o777))
 	refuse(control.ModeJob, "others cannot write")
 }

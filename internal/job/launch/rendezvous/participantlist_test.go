@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 func newStatus(rank, count int) instanceStatus {
@@ -64,7 +65,7 @@ func TestParticipantListAdmitsInAnyOrder(t *testing.T) {
 				t.Fatalf("seed %d: %+v is seated", seed, a)
 			}
 			if slices.Contains(order[i:], imitated) {
-				wantError(t, err, misfit.want)
+				treetest.WantError(t, err, misfit.want)
 			}
 		}
 		fails := order[count-1] != 0 && misfit.want != "another job"
@@ -85,7 +86,7 @@ func TestParticipantListKeepsFirstFailure(t *testing.T) {
 			running := newStatus(rank, count)
 			if rank > 0 {
 				_, err := r.admit(running.Arrival, time.Time{})
-				must(t, err)
+				treetest.Must(t, err)
 			}
 			exited := running
 			exited.Serial++
@@ -113,7 +114,7 @@ func TestParticipantListKeepsFirstFailure(t *testing.T) {
 func TestParticipantListNamesMissingRanks(t *testing.T) {
 	r := newParticipantList(newStatus(0, 8))
 	_, err := r.admit(newStatus(2, 8).Arrival, time.Time{})
-	must(t, err)
+	treetest.Must(t, err)
 	if got := r.describeMissing(); got != "ranks 1 and 3-7" {
 		t.Errorf("got %q", got)
 	}
@@ -125,10 +126,10 @@ func TestRendezvousServerKeepsJobsApart(t *testing.T) {
 	survivor := newStatus(1, 2)
 	survivor.RendezvousServer = "earlier"
 	_, err := m.receive(t.Context(), survivor)
-	wantError(t, err, "another job")
+	treetest.WantError(t, err, "another job")
 
 	_, err = m.participants.admit(newStatus(1, 2).Arrival, time.Time{})
-	must(t, err, m.participants.cause)
+	treetest.Must(t, err, m.participants.cause)
 	m.outcome = &outcome{}
 	next := newStatus(1, 2)
 	next.Arrival.ID = "next"
@@ -142,7 +143,7 @@ func TestReplacementEndsTheJobOnlyIfItsRankIsSilent(t *testing.T) {
 		r := newParticipantList(newStatus(0, 2))
 		start := time.Now()
 		old, err := r.admit(newStatus(1, 2).Arrival, start.Add(-time.Hour))
-		must(t, err)
+		treetest.Must(t, err)
 		next := newStatus(1, 2).Arrival
 		next.ID = "next"
 

@@ -5,16 +5,18 @@ import (
 	"os"
 	"syscall"
 	"testing"
+
+	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 // A rendezvous file that another user could have planted or read is refused, and rank 0 replaces it.
 func TestRendezvousFileMustBePrivate(t *testing.T) {
 	elsewhere := &rendezvous{file: t.TempDir() + "/rendezvous"}
 	other, err := elsewhere.writeFile("lo", 1)
-	must(t, err)
+	treetest.Must(t, err)
 	for name, spoil := range map[string]func(file string) error{
 		"readable": func(file string) error {
-			must(t, os.WriteFile(file, []byte(`{"Addrs": ["h:1"], "Secret": "known"}`), 0o600))
+			treetest.Must(t, os.WriteFile(file, []byte(`{"Addrs": ["h:1"], "Secret": "known"}`), 0o600))
 			return os.Chmod(file, 0o640)
 		},
 		"a symlink": func(file string) error { return os.Symlink(elsewhere.file, file) },
@@ -22,12 +24,12 @@ func TestRendezvousFileMustBePrivate(t *testing.T) {
 		"empty":     func(file string) error { return os.WriteFile(file, []byte("{}"), 0o600) },
 	} {
 		r := &rendezvous{file: t.TempDir() + "/rendezvous"}
-		must(t, spoil(r.file))
+		treetest.Must(t, spoil(r.file))
 		if contents, err := r.read(); err == nil {
 			t.Errorf("%s: accepted %v", name, contents)
 		}
 		want, err := r.writeFile("lo", 2)
-		must(t, err)
+		treetest.Must(t, err)
 		r.withdraw(other)
 		if got, err := r.read(); err != nil || got.Secret != want.Secret || got.Secret == other.Secret {
 			t.Errorf("%s: read %v, %v; want %v", name, got, err, want)
@@ -40,8 +42,9 @@ func TestNewRendezvousFileIsTriedInOrder(t *testing.T) {
 
 	// The ports are invalid, so the error names the address and nothing is sent.
 	for _, port := range []int{70001, 70002} {
-		must(t, os.WriteFile(r.file, fmt.Appendf(nil, `{"Addrs": [":%d", ":80000"], "Secret": "s"}`, port), 0o600))
+		text := fmt.Appendf(nil, `{"Addrs": [":%d", ":80000"], "Secret": "s"}`, port)
+		treetest.Must(t, os.WriteFile(r.file, text, 0o600))
 		_, _, err := r.knock(t.Context(), instanceStatus{})
-		wantError(t, err, fmt.Sprint(port))
+		treetest.WantError(t, err, fmt.Sprint(port))
 	}
 }

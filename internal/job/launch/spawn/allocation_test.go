@@ -3,6 +3,8 @@ package spawn
 import (
 	"slices"
 	"testing"
+
+	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 func TestLogins(t *testing.T) {
@@ -20,7 +22,7 @@ func TestSlurmAllocation(t *testing.T) {
 	t.Setenv("SLURM_JOB_NODELIST", "cn[1-2]")
 	t.Setenv("SLURM_STEP_NUM_TASKS", "1")
 	a, err := Detect()
-	must(t, err)
+	treetest.Must(t, err)
 	cmd := stepCommand(a.Nodes[1:], "benchfs")
 	if !slices.Contains(cmd.Args, "--nodelist=cn2") || !slices.Contains(cmd.Env, "SLURM_JOB_ID=7") ||
 		slices.Contains(cmd.Env, "SLURM_STEP_NUM_TASKS=1") {

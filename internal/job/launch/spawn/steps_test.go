@@ -15,6 +15,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 func TestStepOutputInPieces(t *testing.T) {
@@ -52,8 +53,8 @@ exec cat >/dev/null
 func TestStepsAreSharedAndBounded(t *testing.T) {
 	dir := t.TempDir()
 	agent := filepath.Join(dir, "agent")
-	must(t, os.WriteFile(agent, []byte("#!/bin/sh\necho '"+control.HelloPrefix+"{}'"), 0o755))
-	must(t, os.WriteFile(filepath.Join(dir, "srun"), []byte(fakeSrun), 0o755))
+	treetest.Must(t, os.WriteFile(agent, []byte("#!/bin/sh\necho '"+control.HelloPrefix+"{}'"), 0o755))
+	treetest.Must(t, os.WriteFile(filepath.Join(dir, "srun"), []byte(fakeSrun), 0o755))
 	t.Setenv("PATH", dir+":"+os.Getenv("PATH"))
 	launchAll := func(l *stepLauncher) error {
 		errs := make([]error, len(l.nodes))
@@ -82,11 +83,11 @@ func TestStepsAreSharedAndBounded(t *testing.T) {
 	for range maxSteps - 1 {
 		l.running <- struct{}{}
 	}
-	must(t, launchAll(l))
-	wantError(t, launchAll(l), "reached their limit")
+	treetest.Must(t, launchAll(l))
+	treetest.WantError(t, launchAll(l), "reached their limit")
 
 	l = open("healthy", "down")
-	wantError(t, launchAll(l),
+	treetest.WantError(t, launchAll(l),
 		"healthy: the Slurm step has ended on all its nodes (srun: exit status 1)\nsrun: a node is down")
 	if err := launchAll(l); err == nil || !strings.HasPrefix(err.Error(), "down: ") {
 		t.Errorf("the second attempt must fail only for the node that is down: %v", err)
