@@ -14,11 +14,11 @@ import (
 	"strings"
 	"sync"
 	"syscall"
-	"time"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/base/daemonize"
+	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/job/launch/control"
 	"github.com/benchfs/benchfs/internal/job/launch/nodedir"
@@ -131,9 +131,6 @@ func (m *mount) start(ctx context.Context, r control.MountRequest, servers []str
 	return state, nil
 }
 
-// exitTimeout is how long a process that has failed to mount may take to exit.
-const exitTimeout = 5 * time.Second
-
 // spawn returns once a new process has mounted.
 func (m *mount) spawn(
 	ctx context.Context, r control.MountRequest, servers []string,
@@ -190,7 +187,8 @@ func (m *mount) spawn(
 	if text, _ := io.ReadAll(status); string(text) != daemonize.Ready {
 		// The process is ending by itself. Stop waits for that, so that its status is known and its log is
 		// complete.
-		return nil, nil, localcluster.WithLog(fmt.Errorf("mount %s: %w", r.Dir, c.Stop(exitTimeout)), m.logFile())
+		err := fmt.Errorf("mount %s: %w", r.Dir, c.Stop(timing.CleanupTimeout))
+		return nil, nil, localcluster.WithLog(err, m.logFile())
 	}
 	conn, err := fusefs.ReceiveConnection(sockets[0])
 	if err != nil {

@@ -95,6 +95,9 @@ func (d *Descendants) awaitOrKill(deadline time.Time, signals <-chan os.Signal) 
 	}
 }
 
+// Ended returns a channel that is closed when no process is left. d must not be nil.
+func (d *Descendants) Ended() <-chan struct{} { return d.ended }
+
 // Describe returns a phrase for each process that is still running. The list is empty only if there is none.
 func (d *Descendants) Describe() (names []string) {
 	if d == nil || periodic.IsClosed(d.ended) {

@@ -11,11 +11,11 @@ import (
 	"slices"
 	"sync"
 	"syscall"
-	"time"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/base/timing"
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/job/launch/control"
 	"github.com/benchfs/benchfs/internal/job/launch/process"
 	"github.com/benchfs/benchfs/internal/job/launch/spawn"
@@ -239,13 +239,12 @@ func (a *participant) forwardSignals(ctx context.Context, to chan<- os.Signal, s
 	}
 }
 
-// leftoverInterval is the time between looks at what a command has left. Each reads /proc, but a longer time delays
-// stage-out.
-const leftoverInterval = 500 * time.Millisecond
-
 // watchLeftovers reports each change of the command's descendants, and kills those that remain when ctx ends.
 func (a *participant) watchLeftovers(ctx context.Context, descendants *process.Descendants, reported []string) {
-	for len(reported) > 0 && backoff.Sleep(ctx, leftoverInterval) {
+	for len(reported) > 0 && ctx.Err() == nil {
+		// Stage-out waits for the end of the last process, which is therefore reported at once. Other changes only
+		// affect messages.
+		_ = wait.Within(ctx, descendants.Ended(), control.PingInterval)
 		if now := descendants.Describe(); !slices.Equal(now, reported) {
 			a.report(func(s *instanceStatus) { s.Leftovers = now })
 			reported = now
