@@ -35,8 +35,8 @@ type Result struct {
 
 // RunCommand runs cmd on this process's standard streams, below a reaper that it starts from program. It forwards
 // signals. After the first stop signal, it calls onStop, and kills the command and its descendants once grace has
-// passed. A command that dies of SIGTERM counts as stopped too. The result is valid even with an error, which means
-// that the command could not be run to its end.
+// passed. A command also counts as stopped if it dies of SIGTERM, or exits after its reaper has got a stop signal. The
+// result is valid even with an error, which means that the command could not be run to its end.
 func RunCommand(
 	program string, cmd *exec.Cmd, signals <-chan os.Signal, grace time.Duration, onStop func(),
 ) (Result, error) {
@@ -81,7 +81,10 @@ func RunCommand(
 			// A scheduler signals all processes, and may reach the command before this one. A shell then dies at
 			// once while its children are still saving their state. They get the same grace as if the signal had
 			// come through here, or stage-out would miss what they write.
-			if exit.Code == ExitSignalBase+int(syscall.SIGTERM) {
+			//
+			// A command with a handler may likewise exit with 0 before this process has seen its own signal. Only the
+			// reaper knows the order of the two events, and without it the job would count as a success.
+			if exit.WasStopped || exit.Code == ExitSignalBase+int(syscall.SIGTERM) {
 				beginGrace()
 			}
 

@@ -74,6 +74,7 @@ func TestSignalsAndDescendants(t *testing.T) {
 	}{
 		{name: "failure", script: "exit 1", code: 1},
 		{name: "death by SIGTERM", script: "exit 143", code: 143, isStopped: true},
+		{name: "success after a SIGTERM for all processes", script: "kill $PPID; sleep 0.2 || true", isStopped: true},
 		{"a notice spares the children", parent, []os.Signal{syscall.SIGUSR1}, 0, false, "parent"},
 		{"an alarm is only a notice", parent, []os.Signal{syscall.SIGALRM}, 0, false, "parent"},
 		{"SIGTERM spares the children", parent, []os.Signal{syscall.SIGTERM}, 0, true, "parent"},

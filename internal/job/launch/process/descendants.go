@@ -53,7 +53,8 @@ func startReaper(program string, cmd *exec.Cmd) (*Descendants, error) {
 		defer close(d.ended)
 		_ = d.reaper.Wait() // awaitCommand looks at the status
 
-		// A child that another goroutine has started at the same moment has the socket too, so closing is not enough.
+		// awaitCommand must see the end of the socket now. A child that another goroutine has started together with
+		// the reaper has inherited this end too, so closing it would not be enough.
 		_ = unix.Shutdown(ends[1], unix.SHUT_RDWR)
 		_ = unix.Close(ends[1])
 	}()
@@ -76,7 +77,9 @@ func (d *Descendants) awaitCommand() (r exitReport) {
 	}
 	<-d.ended
 	state := d.reaper.ProcessState
-	return exitReport{max(ExitCode(state), 1), fmt.Sprintf("the command's parent process has ended (%v)", state)}
+	r.Code = max(ExitCode(state), 1)
+	r.Error = fmt.Sprintf("the command's parent process has ended (%v)", state)
+	return r
 }
 
 // awaitOrKill gives the descendants of a stopped command the rest of the grace period. Signals are still forwarded,

@@ -34,8 +34,9 @@ type startOrder struct{ Path, Args, Env []byte }
 
 // exitReport is the end of the command.
 type exitReport struct {
-	Code  int
-	Error string // why it could not be started
+	Code       int
+	Error      string // why it could not be started
+	WasStopped bool   // a stop signal had reached the reaper, and so probably the command too
 }
 
 // IsReaper reports whether a process with these arguments is a reaper.
@@ -46,14 +47,15 @@ type reaper struct {
 	command     int // its process ID, and that of its group if it has one
 	hasOwnGroup bool
 	hasExited   bool
-	isKilling   bool
+	isKilling   bool // 'benchfs run' has ordered SIGKILL
+	wasStopped  bool // see exitReport
 
 	stopSignal syscall.Signal     // the first that 'benchfs run' has sent, or 0
-	running    map[processID]bool // the descendants at that time
+	running    map[processID]bool // the descendants that existed when stopSignal arrived
 	signaled   map[processID]bool // those that have had a stop signal from us
 }
 
-// processID stays unique when the kernel reuses a number.
+// processID identifies a process. The start time keeps it unique when the kernel reuses a PID.
 type processID struct {
 	pid   int
 	start uint64
@@ -87,9 +89,9 @@ func RunReaper(args []string) error {
 
 	r := &reaper{running: map[processID]bool{}, signaled: map[processID]bool{}}
 	if err := r.start(order); errors.Is(err, fs.ErrNotExist) {
-		return out.Encode(exitReport{ExitNotFound, err.Error()})
+		return out.Encode(exitReport{Code: ExitNotFound, Error: err.Error()})
 	} else if err != nil {
-		return out.Encode(exitReport{ExitNotExecutable, err.Error()})
+		return out.Encode(exitReport{Code: ExitNotExecutable, Error: err.Error()})
 	}
 
 	orders := make(chan syscall.Signal)
@@ -110,6 +112,7 @@ func RunReaper(args []string) error {
 			case isOpen:
 				r.forward(s)
 			case r.hasExited:
+				// 'benchfs run' has released what the command has left, or has died and left that to the agents.
 				return nil
 			default:
 				// 'benchfs run' has been killed. The command must end, so that an agent can stage out.
@@ -123,9 +126,15 @@ func RunReaper(args []string) error {
 		case <-again:
 		case <-exits:
 			codes, hasChildren := ReapChildren()
+
+			// select may have chosen the command's exit before the signal that has caused it.
+			for len(own) > 0 {
+				r.relay((<-own).(syscall.Signal))
+			}
 			if code, ok := codes[r.command]; ok && !r.hasExited {
 				r.hasExited = true
-				_ = out.Encode(exitReport{Code: code}) // if 'benchfs run' has died, the orders end too
+				report := exitReport{Code: code, WasStopped: r.wasStopped}
+				_ = out.Encode(report) // if 'benchfs run' has died, the orders end too
 			}
 			if !hasChildren {
 				return nil
@@ -183,16 +192,21 @@ func (r *reaper) forward(s syscall.Signal) {
 // relay handles a signal that has reached this process, most likely through the process group of 'benchfs run'.
 // Without BenchFS, the command's children would have been in that group. The command itself gets it through forward.
 func (r *reaper) relay(s syscall.Signal) {
-	// With a terminal they are in that group and have the signal, which stopOrphans must not repeat. Ctrl-C does not
-	// count, since it does not stop the job.
+	// With a terminal, a SIGINT is probably from Ctrl-C, which does not stop the job.
+	stopsJob := IsStopSignal(s) && (r.hasOwnGroup || !IsKeyboardSignal(s))
+	r.wasStopped = r.wasStopped || stopsJob
+
+	// With a terminal, the children are in that group and have the signal already. stopOrphans must not repeat it.
 	if !r.hasOwnGroup {
 		for _, p := range listDescendants(os.Getpid()) {
-			if p.PGRP == syscall.Getpgrp() && IsStopSignal(s) && !IsKeyboardSignal(s) {
+			if stopsJob && p.PGRP == syscall.Getpgrp() {
 				r.signaled[idOf(p)] = true
 			}
 		}
 		return
 	}
+
+	// A child may have had the stop signal from stopOrphans, and a second one could interrupt its last save.
 	r.signalDescendants(s, func(p procfs.ProcStat) bool {
 		return p.PGRP == r.command && p.PID != r.command && (!IsStopSignal(s) || !r.signaled[idOf(p)])
 	})
