@@ -76,7 +76,7 @@ func RunCommand(
 			}
 			all.send(s)
 		case <-expired:
-			all.send(syscall.SIGKILL)
+			all.sendKill()
 		case exit := <-exited:
 			// A scheduler signals all processes, and may reach the command before this one. A shell then dies at
 			// once while its children are still saving their state. They get the same grace as if the signal had

@@ -8,6 +8,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 func TestMain(m *testing.M) {
@@ -16,6 +18,20 @@ func TestMain(m *testing.M) {
 	} else if err := RunReaper(os.Args); err != nil {
 		log.Fatal(err)
 	}
+}
+
+// sendWhenReady returns a channel that receives the signals once the file "ready" exists.
+func sendWhenReady(t *testing.T, send ...os.Signal) <-chan os.Signal {
+	signals := make(chan os.Signal, len(send))
+	go func() {
+		for ; len(send) > 0 && t.Context().Err() == nil; time.Sleep(ExitPollInterval) {
+			if _, err := os.Stat("ready"); err == nil {
+				signals <- send[0]
+				send = send[1:]
+			}
+		}
+	}()
+	return signals
 }
 
 // runScript runs a script, and sends it signals once it has created the file "ready". It returns the sorted words that
@@ -27,15 +43,7 @@ func runScript(t *testing.T, script string, send ...os.Signal) (r Result, isStop
 		t.Fatal(err)
 	}
 	t.Chdir(t.TempDir())
-	signals := make(chan os.Signal, len(send))
-	go func() {
-		for ; len(send) > 0 && t.Context().Err() == nil; time.Sleep(ExitPollInterval) {
-			if _, err := os.Stat("ready"); err == nil {
-				signals <- send[0]
-				send = send[1:]
-			}
-		}
-	}()
+	signals := sendWhenReady(t, send...)
 
 	cmd := exec.Command("sh", "-ec", "touch log; "+script)
 	r, err = RunCommand(self, cmd, signals, time.Minute, func() { isStopped = true })
@@ -109,5 +117,21 @@ func TestSignalsAndDescendants(t *testing.T) {
 					r.Code, isStopped, words, tt.code, tt.isStopped, tt.words)
 			}
 		})
+	}
+}
+
+func TestSuspendedReaperKillsAfterGrace(t *testing.T) {
+	self, err := os.Executable()
+	treetest.Must(t, err)
+	t.Chdir(t.TempDir())
+
+	// The shell continues the reaper in the end, so that a failure is not a hang.
+	cmd := exec.Command("sh", "-ec",
+		"trap '' TERM; kill -STOP $PPID; touch ready; sleep 20; touch waited; kill -CONT $PPID")
+	r, err := RunCommand(self, cmd, sendWhenReady(t, syscall.SIGTERM), 0, func() {})
+	defer r.Leftovers.Kill()
+	treetest.Must(t, err)
+	if _, err := os.Stat("waited"); err == nil || r.Code != ExitSignalBase+int(syscall.SIGKILL) {
+		t.Errorf("the command has outlived its grace period, and has status %d", r.Code)
 	}
 }

@@ -70,6 +70,14 @@ func startReaper(program string, cmd *exec.Cmd) (*Descendants, error) {
 // send ignores errors, which mean that the reaper has exited.
 func (d *Descendants) send(message any) { _ = json.NewEncoder(d.socket).Encode(message) }
 
+// sendKill has the reaper kill the command and all its descendants.
+func (d *Descendants) sendKill() {
+	d.send(syscall.SIGKILL)
+
+	// Ctrl-Z suspends the reaper too. If only 'benchfs run' is continued afterwards, the job would never end.
+	_ = d.reaper.Process.Signal(syscall.SIGCONT) // it may have exited
+}
+
 // awaitCommand waits for the end of the command itself.
 func (d *Descendants) awaitCommand() (r exitReport) {
 	if json.NewDecoder(d.socket).Decode(&r) == nil {
@@ -90,7 +98,7 @@ func (d *Descendants) awaitOrKill(deadline time.Time, signals <-chan os.Signal) 
 		case s := <-signals:
 			d.send(s)
 		case <-expired:
-			d.send(syscall.SIGKILL)
+			d.sendKill()
 			return
 		case <-d.ended:
 			return
@@ -122,7 +130,7 @@ func (d *Descendants) Kill() {
 	if d == nil {
 		return
 	}
-	d.send(syscall.SIGKILL)
+	d.sendKill()
 	_ = wait.Within(context.Background(), d.ended, timing.SessionTick)
 	d.Release()
 }
