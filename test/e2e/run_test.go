@@ -184,6 +184,14 @@ func TestRunWaitsIfSIGTERMReachesTheCommandFirst(t *testing.T) {
 	j.expect("out/checkpoint", "saved")
 }
 
+func TestRunForwardsNotices(t *testing.T) {
+	j := newLocalJob(t)
+	j.run(0, `benchfs run -- sh -ec 'for s in USR1 ABRT CONT IO VTALRM WINCH; do
+		got=; trap got=1 $s; kill -$s `+runPID+`
+		for i in $(seq 3000); do if [ "$got" ]; then break; fi; sleep 0.01; done
+		test "$got"; done'`)
+}
+
 func TestRunKillsCommandAfterGrace(t *testing.T) {
 	j := newLocalJob(t)
 	j.start(`benchfs run --stage-in in --stage-out out --grace 100ms -- sh -ec 'trap "" INT; echo started; sleep 600'`)

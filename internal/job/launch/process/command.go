@@ -60,13 +60,13 @@ func RunCommand(
 		onStop()
 	})
 
-	_, foreground := InspectTerminal()
 	for {
 		select {
 		case s := <-signals:
 			// The terminal has sent this to the command too. Forwarding would double it, and for a shell or a
-			// debugger Ctrl-C does not mean that the job should end.
-			if IsKeyboardSignal(s) && foreground {
+			// debugger Ctrl-C does not mean that the job should end. The terminal is inspected each time, since the
+			// user can move the job with 'fg' and 'bg'.
+			if _, foreground := InspectTerminal(); foreground && IsKeyboardSignal(s) {
 				continue
 			}
 
