@@ -192,6 +192,13 @@ func TestRunForwardsNotices(t *testing.T) {
 		test "$got"; done'`)
 }
 
+// A line that is written for several nodes must also work on one.
+func TestRunRestartsOnOneNode(t *testing.T) {
+	j := newLocalJob(t)
+	j.run(interrupted, `benchfs run --nodes 1 --node-rank 0 --max-restarts 1 -- sh -ec 'echo ran >>runs; exit 75'`)
+	j.expect("runs", "ran\nran\n")
+}
+
 func TestRunKillsCommandAfterGrace(t *testing.T) {
 	j := newLocalJob(t)
 	j.start(`benchfs run --stage-in in --stage-out out --grace 100ms -- sh -ec 'trap "" INT; echo started; sleep 600'`)

@@ -197,18 +197,19 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 		return err
 	}
 
-	if j.HasInstances() {
-		code, err := j.WithRestarts(func() int { return j.RunInstance(ctx, v.Report) })
-		v.Report(err)
-		v.Code = code
-		return nil
-	}
+	code, err := j.WithRestarts(func() int {
+		if j.HasInstances() {
+			return j.RunInstance(ctx, v.Report)
+		}
 
-	// The error is reported and not returned, because the command's own exit status takes precedence. Report sets
-	// v.Code, so a job whose command has succeeded still fails if its stage-out has.
-	code, err := j.Run(ctx)
+		// The error is reported and not returned, because the command's own exit status takes precedence. Report sets
+		// v.Code, so a job whose command has succeeded still fails if its stage-out has.
+		code, err := j.Run(ctx)
+		v.Report(err)
+		return cmp.Or(code, v.Code)
+	})
 	v.Report(err)
-	v.Code = cmp.Or(code, v.Code)
+	v.Code = code
 	return nil
 }
 

@@ -31,6 +31,8 @@ func (j *Job) WithRestarts(run func() int) (status int, _ error) {
 	stops := make(chan os.Signal, 1)
 	stopSignals := process.ListStopSignals()
 	signal.Notify(stops, stopSignals...)
+
+	// Only the environment survives the exec. The ID lets the next run recognize the scratch data of this one.
 	restarts, _ := strconv.Atoi(os.Getenv(restartsEnv)) // unset at first
 	id := os.Getenv(control.InstanceEnv)
 	if id == "" {
@@ -59,7 +61,8 @@ func (j *Job) WithRestarts(run func() int) (status int, _ error) {
 	return status, fmt.Errorf("restart %s: %w", j.Program, syscall.Exec(j.Program, os.Args, os.Environ()))
 }
 
-// hashCommandLine returns [control.Plan].CommandLine. The jobs of a parameter sweep may differ in only one variable.
+// hashCommandLine returns [control.Plan].CommandLine. It covers the environment too: the jobs of a parameter sweep may
+// differ in only one variable, and must not remove each other's scratch data.
 func hashCommandLine() string {
 	cwd, _ := os.Getwd() // a job can run in a directory that has been removed
 	env := slices.DeleteFunc(os.Environ(), func(entry string) bool { return isIn(instanceEnv, entry) })
