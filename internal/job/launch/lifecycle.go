@@ -132,7 +132,9 @@ func (l *lifecycle) end(i incidents) int {
 	l.advance(saving, ended)
 
 	switch {
-	// Another run would only take the destination back from the newer job.
+	// Another run would only take the destination back from the newer job. So the command must not ask for one either.
+	case i.lostDestination && l.exitCode == process.ExitInterrupted:
+		return 1
 	case i.lostDestination:
 	// The command's status cannot be trusted: it may have failed because of the loss, or have missed it.
 	case i.lostNode && l.hasCommand:

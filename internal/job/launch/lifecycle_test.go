@@ -29,6 +29,7 @@ func TestExitStatus(t *testing.T) {
 		{"fails because of a lost node", byFailedCommand, notStopped, 1, incidents{lostNode: true}, again},
 		{"misses a lost node", notStopped, notStopped, 0, incidents{lostNode: true}, again},
 		{"superseded", bySignal, notStopped, 0, incidents{lostDestination: true, lostNode: true}, 1},
+		{"superseded, and asks for another run", bySignal, notStopped, again, incidents{lostDestination: true}, 1},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			l := lifecycle{hasCommand: true}
