@@ -14,6 +14,8 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // sshFailed is the exit status of ssh when the command has none.
@@ -62,7 +64,23 @@ func (c channel) forward(fd int, r io.Reader) {
 	}
 }
 
-// runSSH ignores all options but -o ConnectTimeout. Like ssh by default, it does not notice a silent server.
+// setKeepAlive imitates ServerAliveInterval, with the default of ServerAliveCountMax.
+func setKeepAlive(dialer *net.Dialer, interval time.Duration) {
+	const probes = 3
+	dialer.KeepAliveConfig = net.KeepAliveConfig{Enable: true, Idle: interval, Interval: interval, Count: probes}
+
+	// TCP sends no probes while it has unacknowledged data, so that case needs a limit of its own.
+	milliseconds := int((probes * interval).Milliseconds())
+	dialer.Control = func(_, _ string, c syscall.RawConn) (err error) {
+		controlErr := c.Control(func(fd uintptr) {
+			err = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, milliseconds)
+		})
+		return errors.Join(controlErr, err)
+	}
+}
+
+// runSSH ignores all options but -o ConnectTimeout and -o ServerAliveInterval. Like ssh, it does not notice a silent
+// server without the latter.
 func runSSH(args []string) (status int, err error) {
 	dialer := net.Dialer{KeepAlive: -1}
 	for ; len(args) > 1 && strings.HasPrefix(args[0], "-"); args = args[1:] {
@@ -74,6 +92,13 @@ func runSSH(args []string) (status int, err error) {
 			if err != nil {
 				return 0, err
 			}
+		}
+		if _, seconds, ok := strings.Cut(args[0], "ServerAliveInterval="); ok {
+			interval, err := time.ParseDuration(seconds + "s")
+			if err != nil {
+				return 0, err
+			}
+			setKeepAlive(&dialer, interval)
 		}
 	}
 	if len(args) < 2 {

@@ -3,6 +3,7 @@ package spawn
 import (
 	"context"
 	"fmt"
+	"math"
 	"os"
 	"os/exec"
 	"slices"
@@ -93,7 +94,7 @@ func (a Allocation) StartAgent(ctx context.Context, program string, p control.Pl
 		h, err := a.steps.launch(ctx, p)
 		return h, nil, err
 	}
-	h, l, err := StartLauncher(ctx, a.agentCommand(p.Node, program), p)
+	h, l, err := StartLauncher(ctx, a.agentCommand(p.Node, program, p.Outage), p)
 	if err == nil {
 		// Such an agent writes nothing after its hello, and a descriptor per node is worth saving.
 		_ = l.stdout.Close()
@@ -101,8 +102,8 @@ func (a Allocation) StartAgent(ctx context.Context, program string, p control.Pl
 	return h, l, err
 }
 
-// agentCommand returns the command that runs program's agent on node.
-func (a Allocation) agentCommand(node, program string) *exec.Cmd {
+// agentCommand returns the command that runs program's agent on node. outage is how long the node may be unreachable.
+func (a Allocation) agentCommand(node, program string, outage time.Duration) *exec.Cmd {
 	if a.ssh != nil {
 		login := a.logins[slices.Index(a.Nodes, node)]
 
@@ -121,12 +122,24 @@ func (a Allocation) agentCommand(node, program string) *exec.Cmd {
 		// ssh hands the command to a shell, hence the quotes. With exec, that shell does not stay as the agent's
 		// parent.
 		remote := "exec " + process.QuoteWords(program) + " agent"
-		args := slices.Concat(a.ssh[1:], []string{"-T", "-o", "BatchMode=yes", login, remote})
+		args := slices.Concat(a.ssh[1:], []string{"-T", "-o", "BatchMode=yes"}, formatKeepAlive(outage))
+		args = append(args, login, remote)
 		cmd := exec.Command(a.ssh[0], args...)
 		cmd.Dir = "." // for a wrapper, a key or a configuration file with a relative path
 		return cmd
 	}
 	return exec.Command(program, "agent")
+}
+
+// formatKeepAlive returns the options that make ssh exit once its host has been silent for outage.
+//
+// If 'benchfs run' is killed, ssh stays until its agent exits, of which it never hears if the host has died. It must
+// not simply die with 'benchfs run': some sites kill the processes of a closed session, and the agent has yet to stage
+// out.
+func formatKeepAlive(outage time.Duration) []string {
+	const probes = 3 // the default of ssh, which the user's configuration may have changed
+	seconds := int(math.Ceil(outage.Seconds() / probes))
+	return []string{"-o", fmt.Sprint("ServerAliveInterval=", seconds), "-o", fmt.Sprint("ServerAliveCountMax=", probes)}
 }
 
 // FormatCommand returns a shell command that runs 'program run args' on the same nodes.

@@ -3,16 +3,20 @@ package spawn
 import (
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 func TestLogins(t *testing.T) {
 	a := SSH([]string{"me@cn1", "localhost"}, []string{"ssh"})
-	if args := a.agentCommand("cn1", "fs").Args; !slices.Contains(args, "me@cn1") {
-		t.Errorf("the user is missing from %q", args)
+	args := a.agentCommand("cn1", "fs", time.Minute).Args
+	for _, want := range []string{"me@cn1", "ServerAliveInterval=20", "ServerAliveCountMax=3"} {
+		if !slices.Contains(args, want) {
+			t.Errorf("%s is missing from %q", want, args)
+		}
 	}
-	if args := a.agentCommand("localhost", "fs").Args; args[0] != "fs" {
+	if args := a.agentCommand("localhost", "fs", time.Minute).Args; args[0] != "fs" {
 		t.Errorf("localhost is reached by %q", args)
 	}
 }
