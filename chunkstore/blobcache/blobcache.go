@@ -129,7 +129,8 @@ func chooseFreeSpace(free, total int64) int64 {
 	// and heeding it would leave a well-filled workstation without any cache.
 	for _, percent := range evictionPercents {
 		if threshold := total / 100 * percent; free > threshold {
-			// The rest is for what others write before the cache has yielded.
+			// Other programs can write before the cache has shrunk, so it keeps a margin above the threshold. That is
+			// 1 % of the disk, but at most half of the space that the cache could otherwise use.
 			return max(threshold+min(total/100, (free-threshold)/2), least)
 		}
 	}

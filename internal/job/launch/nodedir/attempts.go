@@ -14,7 +14,8 @@ import (
 // attemptName is the file in a node's directory that holds its attempt.
 const attemptName = "attempt.json"
 
-// attempt tells the runs of one job on a host from those of other jobs.
+// attempt describes one run of a job on a host. A later run compares it with its own, to tell whether the directory
+// is from the same job.
 type attempt struct {
 	CommandLine    string // see [control.Plan]
 	Hostname, Boot string
@@ -24,7 +25,7 @@ type attempt struct {
 }
 
 func describeAttempt(p *control.Plan) attempt {
-	// What is unreadable is the same for all attempts.
+	// A value that cannot be read stays empty in all attempts. Without InitStart, none counts as a new container.
 	hostname, _ := os.Hostname()
 	boot, _ := os.ReadFile("/proc/sys/kernel/random/boot_id")
 	return attempt{

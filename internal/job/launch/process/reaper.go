@@ -264,6 +264,8 @@ func listDescendants(root int) (found []procfs.ProcStat) {
 			children[stat.PPID] = append(children[stat.PPID], stat)
 		}
 	}
+
+	// The listing is not atomic, so a reused PID could make root seem its own descendant, and this loop endless.
 	found = children[root]
 	delete(children, root)
 	for i := 0; i < len(found); i++ {
