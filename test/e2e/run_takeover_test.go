@@ -47,3 +47,17 @@ func TestTakeoverDrainsDespiteUnseenStageOut(t *testing.T) {
 	_, err := j.site.Hosts[1].Run(t.Context(), j.findCommand("To salvage it")+"\ntest -s $TMPDIR/local/file")
 	mustSucceed(t, err)
 }
+
+func TestKilledJobLeavesNoSSHToDeadHost(t *testing.T) {
+	tier.Require(t, tier.Long)
+	t.Parallel()
+	s := hosts.New(t, Build(t))
+	j := &localJob{t: t, dir: s.Home}
+	command, err := s.Hosts[0].Start(`exec benchfs run --scratch $SCRATCH --hosts h2 --outage-timeout 5s -- \
+		sh -ec 'echo started; exec sleep 600' >log 2>&1`)
+	mustSucceed(t, err)
+	j.awaitOutput("started")
+
+	mustSucceed(t, s.Hosts[1].PowerOff(), command.Process.Kill())
+	j.await("ssh to exit", func() bool { return len(s.Hosts[0].Find(hosts.SSH)) == 0 })
+}
