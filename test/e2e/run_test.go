@@ -199,6 +199,24 @@ func TestRunRestartsOnOneNode(t *testing.T) {
 	j.expect("runs", "ran\nran\n")
 }
 
+// The job starts in the background of a terminal. After 'fg', Ctrl-C is only for its command.
+func TestRunLeavesCtrlCToCommandAfterFg(t *testing.T) {
+	j := newLocalJob(t)
+	mustSucceed(t, os.WriteFile(j.dir+"/terminal.py", []byte(`
+import os, pty, sys, time
+terminal, name = pty.openpty()
+os.open(os.ttyname(name), os.O_RDWR)  # this session's leader thereby gets a controlling terminal
+job = os.posix_spawnp(sys.argv[1], sys.argv[1:], os.environ, setpgroup=0)
+while not os.path.exists("started"):
+    time.sleep(0.01)
+os.tcsetpgrp(name, job)
+os.write(terminal, b"\x03")
+sys.exit(os.waitstatus_to_exitcode(os.waitpid(job, 0)[1]))
+`), 0o600))
+	j.run(0, `/usr/bin/python3 terminal.py benchfs run -- sh -ec 'trap got=1 INT; : >started
+		until [ "$got" ]; do sleep 0.01 || true; done; sleep 0.2'`)
+}
+
 func TestRunKillsCommandAfterGrace(t *testing.T) {
 	j := newLocalJob(t)
 	j.start(`benchfs run --stage-in in --stage-out out --grace 100ms -- sh -ec 'trap "" INT; echo started; sleep 600'`)
