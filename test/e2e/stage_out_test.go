@@ -44,8 +44,8 @@ func TestKilledStageOutIsRolledForward(t *testing.T) {
 		if n%2 == 0 {
 			c.Run(args...)
 		} else {
-			c.Run("drain", "recover", out+"/b", "--with", out+"/a")
-			c.Run("drain", "recover", out+"/a", "--with", out+"/b")
+			c.Run("drain", "recover", out+"/b")
+			c.Run("drain", "recover", out+"/a")
 		}
 		sh(t, out, "diff -r a "+mnt+"/a; diff -r b "+mnt+"/b")
 	}

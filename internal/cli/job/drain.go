@@ -98,10 +98,11 @@ DST is a directory or s3://BUCKET/PREFIX. No cluster is needed. The next job tha
 drains to DST does the same by itself. A stage-out to DST that is still running
 is treated as killed, and fails.
 
-If the job had several destinations, the step is completed at all of them. Name
-each of the others with --with, as the job did, or the command fails.`,
+If the job had several destinations, the step is completed at all of them. If DST
+is in S3, name each of the others with --with, as the job did. Do the same for any
+other destination whose URL has settings, such as a profile.`,
 		Example: `  benchfs drain recover ~/runs/42
-  benchfs drain recover ~/runs/42 --with ~/logs/42
+  benchfs drain recover s3://results/run7 --with ~/logs/run7
   benchfs drain recover --json 's3://results/run7?profile=site'`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -29,7 +29,7 @@ type Options struct {
 	// Successor makes an exclusive Open fail with [ErrSuperseded] if another job has had the destination since this
 	// one. A predecessor must have opened it, and either not closed it or left it salvageable.
 	Successor bool
-	// Peers has the job's destinations, as from [store.Location.Address]. A recovery fails if it needs any other.
+	// Peers has the job's destinations, as from [store.Location.Address]. A recovery may refuse to open others.
 	Peers []string
 	// Warn, if set, gets a line about a failure that affects no result. It may be called at any time until Close.
 	Warn func(string)

@@ -3,7 +3,6 @@ package publish
 import (
 	"context"
 	"fmt"
-	"os"
 	"strings"
 	"testing"
 	"time"
@@ -126,25 +125,35 @@ func TestConflictsOfOtherDestinationsAreNamed(t *testing.T) {
 			opened.location.Path += "/run"
 		}
 		var said string
-		o := Options{Job: "next", Exclusive: true, Warn: func(line string) { said += line }}
-
-		// The record may be forged, so it must not lead the job to a place that the user has not named.
-		unnamed := map[string]*site{"peer": edited, "inner": first}[relation]
-		before, err := os.ReadDir(unnamed.join(store.WorkDir))
-		must(t, err)
-		_, err = opened.openAs(&actor{}, o)
-		if err == nil || !strings.Contains(err.Error(), "also involves '"+unnamed.location.Address()) {
-			t.Fatalf("at the %s destination, a job without peers got %v", relation, err)
-		}
-		after, err := os.ReadDir(unnamed.join(store.WorkDir))
-		if err != nil || fmt.Sprint(after) != fmt.Sprint(before) {
-			t.Errorf("the work area of an unnamed destination has changed from %v to %v: %v", before, after, err)
-		}
-
-		o.Peers = []string{unnamed.location.Address()}
-		opened.open(o)
+		opened.open(Options{Job: "next", Exclusive: true, Warn: func(line string) { said += line }})
 		if !strings.Contains(said, edited.join("run/f.benchfs-conflict-")) {
 			t.Errorf("at the %s destination, the job said %q", relation, said)
+		}
+	}
+}
+
+func TestRecordCannotChooseDestinations(t *testing.T) {
+	const server = "s3://other?endpoint=https://example.com"
+	for _, tt := range []struct {
+		at, recorded, named string
+		isRefused           bool
+	}{
+		{"/run", "/logs", "", false},
+		{"/run", "s3://other", "", false},
+		{"/run", server, "", true},
+		{"/run", server, server, false},
+		{"s3://run", "/logs", "", true},
+		{"s3://run", "s3://other", "", true},
+		{"s3://run", "s3://other", "s3://third", true},
+		{"s3://run", "s3://other", "s3://other", false},
+	} {
+		location, err := store.ParseAddress(tt.at)
+		must(t, err)
+		d := &Dest{location: location, peers: []string{tt.named}}
+		forged := &txn{}
+		forged.Peers = []peer{{ID: "1", Location: tt.recorded}}
+		if err := d.checkPeers(forged); (err != nil) != tt.isRefused {
+			t.Errorf("%+v: got %v", tt, err)
 		}
 	}
 }

@@ -315,13 +315,20 @@ func (d *Dest) recoverItem(ctx context.Context, it item) error {
 	return nil
 }
 
-// checkPeers returns an error unless the user has named all other destinations of t's commit. Anyone who can write to
-// the work area may have forged the record. It must not choose the directories, buckets or servers that this process
-// opens with the user's credentials. The addresses are compared as text, since resolving one would already follow it.
+// checkPeers returns an error if t's record could make this process open another destination against the user's will,
+// and with the user's credentials. The addresses are compared as text, since resolving one would already follow it.
 func (d *Dest) checkPeers(t *txn) error {
 	var unnamed []string
 	for _, p := range t.Peers {
-		if p.ID != t.item.id && p.Location != d.location.Address() && !slices.Contains(d.peers, p.Location) {
+		isNamed := p.ID == t.item.id || p.Location == d.location.Address() || slices.Contains(d.peers, p.Location)
+
+		// An object in S3 has no owner, so anyone who can write to the work area may have forged the record. In a
+		// directory, recoverItem has checked that the record is this user's. Some file systems show the same owner
+		// for all files, though, so even that record may not choose a server that would get the credentials.
+		_, settings := store.SplitSettings(p.Location)
+		isTrusted := !d.location.IsS3() && settings == ""
+
+		if !isNamed && !isTrusted {
 			unnamed = append(unnamed, filetree.Quote(p.Location))
 		}
 	}
