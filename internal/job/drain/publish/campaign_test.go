@@ -524,7 +524,8 @@ func crashSeveral(c *trial) {
 	_, err = commitAll(c.states[1], c.keep, jobs...)
 
 	recoverAt := func(s *site, a *actor) error {
-		_, err := Recover(bindRequests(other.bind(a), a), s.location, c.site.location.Address(), other.location.Address())
+		peers := []string{c.site.location.Address(), other.location.Address()}
+		_, err := Recover(bindRequests(other.bind(a), a), s.location, peers...)
 		return err
 	}
 
