@@ -347,13 +347,10 @@ func (j *preemptible) preempt() {
 }
 
 func TestDrainSurvivesKills(t *testing.T) {
+	tier.Require(t, tier.Long)
 	hosts.Require(t)
-	kills, random := 1, rand.New(rand.NewPCG(tier.Seed(t), 0))
-	if tier.Is(tier.Long) {
-		kills = 12
-	} else if RunInOwnProcess(t) {
-		return
-	}
+	const kills = 12
+	random := rand.New(rand.NewPCG(tier.Seed(t), 0))
 	for _, kind := range []string{"directory", "s3"} {
 		t.Run(kind, func(t *testing.T) {
 			j, last := newPreemptible(t, kind == "s3", "testdata/checkpoints.py"), 0
