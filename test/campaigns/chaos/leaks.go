@@ -9,6 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
@@ -17,10 +19,14 @@ var idleLimits = map[string]int{
 	"go_goroutines": 300, "process_open_fds": 200, "go_memstats_heap_inuse_bytes": 256 << 20,
 }
 
-// checkLeaks fails unless every daemon falls within idleLimits in one minute.
+// checkLeaks fails unless every daemon falls within idleLimits once it has closed its idle connections.
 func checkLeaks(t testing.TB, c *e2e.Cluster, report *Report) {
 	report.FinalUsage = map[string]int{}
-	end := time.Now().Add(time.Minute)
+
+	// A daemon closes a connection after one to two idle timeouts. Until then, the full pools of a leader with four
+	// peers can exceed the limits by themselves.
+	patience := 2*time.Duration(config.Default().Network.IdleTimeout) + timing.AttemptTimeout
+	end := time.Now().Add(patience)
 	for i := range c.Servers {
 		for name, limit := range idleLimits {
 			usage := readGauge(t, c, i, name)
@@ -29,7 +35,7 @@ func checkLeaks(t testing.TB, c *e2e.Cluster, report *Report) {
 			}
 			report.FinalUsage[name] = max(report.FinalUsage[name], usage)
 			if usage > limit {
-				t.Errorf("node%d: %s = %d one minute after the campaign, want at most %d", i, name, usage, limit)
+				t.Errorf("node%d: %s is %d, %v after the campaign; want at most %d", i, name, usage, patience, limit)
 				saveProfiles(t, c, i, report.Seed)
 			}
 		}
