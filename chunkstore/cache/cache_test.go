@@ -178,6 +178,18 @@ func TestSupersededWriteIsNotCached(t *testing.T) {
 	}
 }
 
+func TestSampleIsCachedAtItsFirstRead(t *testing.T) {
+	f := newFixture(t)
+	id := chunkmeta.ID{Ino: 2}
+	sample := make([]byte, 256<<10)
+	if err := f.WriteAt(t.Context(), id, chunkmeta.AtVersion(1), sample, 0); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := f.ReadAt(t.Context(), id, sample, 0); err != nil || f.Bytes() != int64(len(sample)) {
+		t.Errorf("read: %v; %d bytes are cached, want %d", err, f.Bytes(), len(sample))
+	}
+}
+
 func TestLargeReadIsCachedOnlyIfRepeated(t *testing.T) {
 	f := newFixture(t)
 	const kernelReadBytes = 128 << 10

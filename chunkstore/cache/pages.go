@@ -17,6 +17,10 @@ const (
 	// A read of this many pages is rarely repeated, and copying it into new memory costs as much CPU as the read.
 	// The value is what the kernel reads around a page fault. With 1 MiB, real.records_memmap takes 17 % longer.
 	streamPages = 128 << 10 / pageBytes
+
+	// A shorter chunk is most likely a sample of a dataset, which each epoch reads again. If samples had to be read
+	// twice to be admitted, job.epoch_2 would take 12 % longer.
+	minStreamChunkBytes = 1 << 20
 )
 
 // sectorMask is a set of sectors within a page.
@@ -109,7 +113,7 @@ func splitFragments(p []byte, off, length int64) []fragment {
 func (s *pageSet) selectAdmitted(id key, c *chunk, all []fragment, isShared bool) []fragment {
 	keep := all[:0]
 	free := s.limit.Load() - s.used.Load()
-	if len(all) >= streamPages {
+	if len(all) >= streamPages && c.length >= minStreamChunkBytes {
 		// A large read gets no free memory, so its pages are admitted only when they are read again.
 		free = 0
 	}
