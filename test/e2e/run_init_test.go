@@ -66,8 +66,8 @@ func TestRestartedContainerRemovesItsScratchData(t *testing.T) {
 
 		# This job fails to stage out, and tells its user to salvage the data.
 		for i in 1 2; do
-			unshare --pid --kill-child --mount-proc `+Build(t)+`/benchfs run --nodes=1 --scratch scratch \
-				--stage-out out:/missing -- `+Build(t)+`/benchfs mkdir /results && exit 1
+			if unshare --pid --kill-child --mount-proc `+Build(t)+`/benchfs run --nodes=1 --scratch scratch \
+				--stage-out out:/missing -- `+Build(t)+`/benchfs mkdir /results; then exit 1; fi
 		done
 		test "$(ls scratch | wc -l)" = 4`)
 }
