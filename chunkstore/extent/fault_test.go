@@ -7,9 +7,14 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"syscall"
 	"testing"
+	"time"
+
+	"go.uber.org/zap"
+	"go.uber.org/zap/zaptest/observer"
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/base/vfs"
@@ -192,6 +197,36 @@ func TestRemovedDirectory(t *testing.T) {
 
 // TestFullDisk fills a small file system shared by data and index, and checks that freed space can
 // be reused.
+// Each write asks for more journal space once that runs low. A warning for each would fill the disk of the log too.
+func TestFullDiskDoesNotFloodLog(t *testing.T) {
+	disk := memfs.New()
+	core, logs := observer.New(zap.WarnLevel)
+	s := open(t, Config{Dir: "store", FS: disk, Log: zap.New(core)})
+	start := time.Now()
+
+	// This allocates a data file, so that later writes get as far as the journal.
+	must(t, s.WriteAt(t.Context(), chunkID(1), chunkmeta.AtVersion(1), make([]byte, 1<<20), 0))
+	disk.SetLimit(1)
+	for i := range uint64(20_000) {
+		err := s.WriteAt(t.Context(), chunkID(0), chunkmeta.AtVersion(i+1), make([]byte, 100), 0)
+		if err != nil && !errors.Is(err, syscall.ENOSPC) {
+			t.Fatal(err)
+		}
+		runtime.Gosched()
+	}
+	if !s.journal.full.Load() {
+		t.Fatal("the journal has not run out of space")
+	}
+
+	// Each of the three tasks and the tick may fail once in an interval.
+	limit := 4 * (int(time.Since(start)/flushInterval) + 2)
+	if logs.Len() > limit {
+		t.Errorf("the log has %d warnings, want at most %d", logs.Len(), limit)
+	}
+	disk.SetLimit(1 << 30)
+	must(t, s.Close())
+}
+
 func TestFullDisk(t *testing.T) {
 	disk := memfs.New()
 	disk.SetLimit(48 << 20)

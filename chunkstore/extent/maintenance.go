@@ -54,6 +54,7 @@ type maintenance struct {
 	*Store
 	highWater    <-chan struct{} // nil until the next tick after a failed destage, as backoff
 	spillsDue    <-chan struct{} // likewise after a failed spill
+	journalLow   <-chan struct{} // likewise after a failed preallocation
 	journalLimit int64           // journal size that triggers the next checkpoint
 	last         uint64          // journal position after the last mutation
 	idleTicks    int             // ticks since the last mutation
@@ -64,7 +65,8 @@ type maintenance struct {
 func (s *Store) maintenanceLoop() {
 	tick := time.NewTicker(flushInterval)
 	defer tick.Stop()
-	m := maintenance{Store: s, highWater: s.staging.highWater, spillsDue: s.spills.full, journalLimit: maxJournalBytes}
+	m := maintenance{Store: s, journalLimit: maxJournalBytes}
+	m.resumeTasks()
 	for {
 		// Writers keep signaling while a task is due. If it fails, as on a full disk, reacting to each signal would
 		// spin and flood the log, so its channel is ignored until the next tick.
@@ -85,8 +87,10 @@ func (s *Store) maintenanceLoop() {
 			if errors.Is(err, syscall.ENOSPC) {
 				err = nil
 			}
-		case <-s.journal.lowSpace:
-			err = s.preallocateJournal()
+		case <-m.journalLow:
+			if err = s.preallocateJournal(); err != nil {
+				m.journalLow = nil
+			}
 		case <-tick.C:
 			err = m.tick()
 		}
@@ -101,9 +105,15 @@ func (s *Store) maintenanceLoop() {
 	}
 }
 
-func (m *maintenance) tick() error {
+// resumeTasks ends the backoff of all tasks.
+func (m *maintenance) resumeTasks() {
 	m.highWater = m.staging.highWater
 	m.spillsDue = m.spills.full
+	m.journalLow = m.journal.lowSpace
+}
+
+func (m *maintenance) tick() error {
+	m.resumeTasks()
 	_, last, err := m.journal.state()
 	if err != nil {
 		return err
