@@ -9,6 +9,8 @@ import (
 	"sync"
 	"syscall"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
@@ -16,11 +18,12 @@ import (
 )
 
 const (
-	// updateWindowBytes is the aligned part of a chunk within which updates can share their requests.
-	updateWindowBytes = 1 << 20
+	// updateWindowBytes is the aligned part of a chunk within which updates share one write request. If only close
+	// neighbors shared one, msync of pages that are 128 KiB to 1 MiB apart would take 1.5 to 2 times as long.
+	updateWindowBytes = chunkio.MaxPiece
 
-	// maxUpdateGap is the most bytes between two such updates. They are read in vain, which should cost less than the
-	// two round trips that it saves.
+	// maxUpdateGap is the most bytes between two updates that also share a read request. Those bytes are read in vain,
+	// which should cost less than the request that it saves.
 	maxUpdateGap = 64 << 10
 )
 
@@ -110,30 +113,37 @@ func selectBatch(waiting []*rangeEdit, chunkBytes int64) []*rangeEdit {
 	oldest := waiting[0]
 	start := oldest.Off - oldest.Off%chunkBytes%updateWindowBytes
 	window := min(updateWindowBytes, chunkBytes-start%chunkBytes)
-	var nearby []*rangeEdit
-	for _, e := range waiting {
-		if e.Off >= start && e.End-start <= window && len(nearby) < wire.MaxWriteExtents {
-			nearby = append(nearby, e)
+	fits := func(e *rangeEdit) bool { return e.Off >= start && e.End-start <= window }
+	batch := []*rangeEdit{oldest}
+	if !fits(oldest) {
+		return batch
+	}
+
+	// The ranges of a request must be disjoint. An update that overlaps an older one waits for a later batch.
+	for _, e := range waiting[1:] {
+		overlaps := func(other *rangeEdit) bool { return e.Off < other.End && other.Off < e.End }
+		if fits(e) && len(batch) < wire.MaxWriteExtents && !slices.ContainsFunc(batch, overlaps) {
+			batch = append(batch, e)
 		}
 	}
-	slices.SortFunc(nearby, func(a, b *rangeEdit) int { return cmp.Compare(a.Off, b.Off) })
+	slices.SortFunc(batch, func(a, b *rangeEdit) int { return cmp.Compare(a.Off, b.Off) })
+	return batch
+}
 
-	first := slices.Index(nearby, oldest)
-	if first < 0 { // it reaches beyond its window
-		return []*rangeEdit{oldest}
+// planReads returns the ranges to read for a result of selectBatch, if the file has eof bytes.
+func planReads(batch []*rangeEdit, eof int64) (reads []command.Range) {
+	for _, e := range batch {
+		if e.Off >= eof {
+			break
+		}
+		end := min(e.End, eof)
+		if last := len(reads) - 1; last >= 0 && e.Off-reads[last].End <= maxUpdateGap {
+			reads[last].End = end
+		} else {
+			reads = append(reads, command.Range{Off: e.Off, End: end})
+		}
 	}
-	joinsPrevious := func(i int) bool {
-		gap := nearby[i].Off - nearby[i-1].End
-		return gap >= 0 && gap <= maxUpdateGap
-	}
-	end := first + 1
-	for first > 0 && joinsPrevious(first) {
-		first--
-	}
-	for end < len(nearby) && joinsPrevious(end) {
-		end++
-	}
-	return nearby[first:end]
+	return reads
 }
 
 // update applies a result of selectBatch. If keepSize is set, the batch must have one range, and nothing is written
@@ -172,7 +182,12 @@ func (h *Handle) update(ctx context.Context, batch []*rangeEdit, keepSize bool) 
 
 		// The read need not check the generation. If that has changed, the write below is fenced.
 		source := chunkio.Source{File: h.f.File, Generation: math.MaxUint64, User: h.account.ID}
-		if err := source.ReadStored(ctx, buf.B[:stored], off); err != nil {
+		var reads errgroup.Group
+		reads.SetLimit(chunkio.MaxPieces)
+		for _, r := range planReads(batch, m.start.EOF) {
+			reads.Go(func() error { return source.ReadStored(ctx, buf.B[r.Off-off:r.End-off], r.Off) })
+		}
+		if err := reads.Wait(); err != nil {
 			return err
 		}
 

@@ -13,15 +13,21 @@ import (
 	"github.com/benchfs/benchfs/test/support/tier"
 )
 
-// Two mounts store to random rows of one array. The rows share pages, and some stay holes.
+// Two mounts store to random rows of one array. Some rows stay holes.
 func TestScatteredPagesAreWrittenInBatches(t *testing.T) {
 	NeedMount(t)
 	if RunInOwnProcess(t) {
 		return
 	}
-	const rows, rowBytes = 4000, 3000
+	t.Run("rows that share pages", func(t *testing.T) { checkScatteredRows(t, 4000, 3000) })
+	t.Run("distant rows", func(t *testing.T) { checkScatteredRows(t, 600, 80_000) })
+}
+
+// checkScatteredRows stores to the start of each row, in an array whose rows begin every stride bytes.
+func checkScatteredRows(t *testing.T, rows, stride int) {
+	const rowBytes = 3000
 	c := Up(t, 1)
-	want := make([]byte, rows*rowBytes)
+	want := make([]byte, rows*stride)
 	var files [2]lockFile
 	var arrays [2][]byte
 	for i := range files {
@@ -38,8 +44,8 @@ func TestScatteredPagesAreWrittenInBatches(t *testing.T) {
 	for row := range rows {
 		if owner := random.IntN(5); owner < len(arrays) {
 			data := bytes.Repeat([]byte{byte(1 + row%255)}, rowBytes)
-			copy(arrays[owner][row*rowBytes:], data)
-			copy(want[row*rowBytes:], data)
+			copy(arrays[owner][row*stride:], data)
+			copy(want[row*stride:], data)
 			stored++
 		}
 	}
