@@ -85,4 +85,12 @@ func TestBlockSizeSuitsReadersAndWriters(t *testing.T) {
 	if want := "1048576\n65536 5\n32768"; strings.TrimSpace(got) != want {
 		t.Errorf("stat prints %q, want %q", got, want)
 	}
+
+	// A program that creates a file with "w+" may go on to seek and read in it.
+	got = sh(t, dir, "exec 3<>g; stat -c %o g; exec 3>&-; stat -c %o g")
+	for size := range strings.FieldsSeq(got) {
+		if size != "65536" && size != "32768" {
+			t.Errorf("the block size of an empty file that is not open write-only is %s", size)
+		}
+	}
 }

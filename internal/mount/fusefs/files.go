@@ -78,6 +78,7 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 	// If the file existed, it may have cached readers here, under which this response must not change the size.
 	n.pinEntryAttr(ctx, &out.EntryOut, r)
 	f.addFile(&out.OpenOut, r, &openFile{h, n})
+	n.raiseBlockSize(&out.Attr)
 	return fuse.OK
 }
 
@@ -158,6 +159,9 @@ func (f *FS) addFile(out *fuse.OpenOut, r kcache.Request, file *openFile) {
 	flags, status := file.inode.Open(r, file.Handle, &a, f.cfg.Cache)
 	out.Fh = addHandle(f.handles, f.handles.files, file)
 	out.OpenFlags = flags
+	if file.isWriteOnly() {
+		file.inode.writeOnlyFiles.Add(1)
+	}
 
 	// The mount does not see reads from the page cache, so the statistics count the file's size at each open
 	// instead. A descriptor that bypasses the cache counts no bytes.
@@ -262,6 +266,9 @@ func (f *FS) Fsync(cancel <-chan struct{}, in *fuse.FsyncIn) (status fuse.Status
 // Release implements fuse.RawFileSystem.
 func (f *FS) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
 	h := removeHandle(f.handles, f.handles.files, in.Fh)
+	if h.isWriteOnly() {
+		h.inode.writeOnlyFiles.Add(-1)
+	}
 
 	// Package kcache reads through the inode's handles, so this one is removed there before it is closed.
 	h.inode.Close(h.Handle)

@@ -260,20 +260,24 @@ const (
 // -r.
 const dirBlockBytes = 32 << 10
 
-// chooseBlockSize returns st_blksize, from which Python and other runtimes derive the size of a file's buffer.
+// chooseBlockSize returns st_blksize, from which Python and other runtimes derive the size of a file's buffer. See also
+// raiseBlockSize.
 func chooseBlockSize(a *posix.Attr) uint32 {
 	if a.Mode.IsDir() {
 		return dirBlockBytes
 	}
-	if a.Mode.IsRegular() && a.Size > 0 && a.Writing {
+	if a.Size == 0 || a.Writing {
 		return uncachedBlockBytes
 	}
-	if a.Mode.IsRegular() && a.Size > 0 {
-		return readBlockBytes
-	}
+	return readBlockBytes
+}
 
-	// A program that opens an empty file is about to write it, and each of its writes is a request.
-	return maxRequestBytes
+// raiseBlockSize gives a large buffer to a program that has opened an empty file write-only, since each of its writes
+// is a request. A program that can also read must not get one, because it would fill that buffer after each seek.
+func (n *inode) raiseBlockSize(out *fuse.Attr) {
+	if out.Size == 0 && n.writeOnlyFiles.Load() > 0 {
+		out.Blksize = maxRequestBytes
+	}
 }
 
 func splitTime(t posix.Time) (sec uint64, nsec uint32) {

@@ -196,6 +196,7 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 	// The kernel passes a file handle only on behalf of a read or seek, which depend on its cached size and pages.
 	reading := in.Flags()&fuse.FUSE_GETATTR_FH != 0
 	fillAttr(&out.Attr, &e.Attr)
+	n.raiseBlockSize(&out.Attr)
 	if n.Admit(r, &e.Attr, reading) {
 		out.SetTimeout(timeout)
 		return fuse.OK

@@ -4,6 +4,7 @@ import (
 	"context"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -23,6 +24,8 @@ type inode struct {
 	opening     atomic.Int32               // opens that are being served
 	move        atomic.Pointer[dentryMove] // see moves.go
 	linkTarget  atomic.Pointer[string]     // of a symlink, if a lookup has brought it
+
+	writeOnlyFiles atomic.Int32 // its open files with O_WRONLY
 
 	// These are guarded by inodeTable.mu.
 	lookups    uint64 // FUSE lookup count
@@ -64,6 +67,7 @@ func (n *inode) fillEntryAttr(out *fuse.EntryOut, r kcache.Request, e *volume.En
 	n.DropStaleACL(&e.Attr)
 	out.SetAttrTimeout(n.Lend(r, &e.Attr, nodeLease{lease: &e.Lease, node: n}, minTimeout))
 	fillAttr(&out.Attr, &e.Attr)
+	n.raiseBlockSize(&out.Attr)
 	replaceSize(out, n.OfferSize(r, e.Attr.Size))
 }
 
@@ -86,6 +90,8 @@ type openFile struct {
 	*volume.Handle
 	inode *inode
 }
+
+func (h *openFile) isWriteOnly() bool { return h.Flags()&syscall.O_ACCMODE == syscall.O_WRONLY }
 
 // handleTable holds the open files and directories by FUSE file handle.
 type handleTable struct {
