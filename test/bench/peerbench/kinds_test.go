@@ -141,7 +141,7 @@ func TestRanksFindFaults(t *testing.T) {
 	}
 }
 
-const realRows = 23
+const realRows = 24
 
 // Each system runs all rows of a part or none, and each row is in one part.
 func TestComparedSystemsDoTheSameWork(t *testing.T) {

@@ -50,6 +50,7 @@ func drawRealSteps(seed uint64, s scale) []step {
 		{"untar", realDrawer.drawUntar},
 		{"cp_a", realDrawer.drawCopyIn},
 		{"cp_r", realDrawer.drawCopyWithin},
+		{"cp_over", realDrawer.drawCopyOver},
 		{"rsync", realDrawer.drawRsync},
 		{"rm_rf", realDrawer.drawRemoveTree},
 		{"git", realDrawer.drawGit},
@@ -120,6 +121,14 @@ func (d realDrawer) drawCopyWithin() {
 	d.addSetup(unpackTree)
 	d.addTreeRow("cp_r", d.tree, program{script: `cp -r "$NEXT" "$OWN.copy"`})
 	d.addShellCheck(1, `diff -rq "$INPUT/tree" "$NEXT.copy"`)
+}
+
+// drawCopyOver truncates and rewrites files that exist. Their old contents differ, so that a missed write shows.
+func (d realDrawer) drawCopyOver() {
+	d.addSetup(`mkdir "$OWN"; cd "$OWN"; find "$INPUT/tree" -mindepth 1 -type d -printf '%P\n' | xargs -r mkdir
+		find "$INPUT/tree" -type f -printf '%P\n' | while read -r name; do printf '%4096s' old >"$name"; done`)
+	d.addTreeRow("cp_over", d.tree, program{script: `cp -r "$INPUT/tree/." "$OWN"`, ownTree: true})
+	d.addShellCheck(1, `diff -rq "$INPUT/tree" "$NEXT"`)
 }
 
 func (d realDrawer) drawRsync() {
