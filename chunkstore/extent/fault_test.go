@@ -195,8 +195,6 @@ func TestRemovedDirectory(t *testing.T) {
 	_ = s.Close() // the result is irrelevant here
 }
 
-// TestFullDisk fills a small file system shared by data and index, and checks that freed space can
-// be reused.
 // Each write asks for more journal space once that runs low. A warning for each would fill the disk of the log too.
 func TestFullDiskDoesNotFloodLog(t *testing.T) {
 	disk := memfs.New()
@@ -227,6 +225,8 @@ func TestFullDiskDoesNotFloodLog(t *testing.T) {
 	must(t, s.Close())
 }
 
+// TestFullDisk fills a small file system shared by data and index, and checks that freed space can
+// be reused.
 func TestFullDisk(t *testing.T) {
 	disk := memfs.New()
 	disk.SetLimit(48 << 20)

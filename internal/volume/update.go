@@ -18,8 +18,8 @@ import (
 )
 
 const (
-	// updateWindowBytes is the aligned part of a chunk within which updates share one write request. If only close
-	// neighbors shared one, msync of pages that are 128 KiB to 1 MiB apart would take 1.5 to 2 times as long.
+	// updateWindowBytes is the aligned part of a chunk within which updates share one write request. It is the most
+	// that a request can carry. Sharing makes msync of pages that are 128 KiB to 1 MiB apart 1.5 to 2 times as fast.
 	updateWindowBytes = chunkio.MaxPiece
 
 	// maxUpdateGap is the most bytes between two updates that also share a read request. Those bytes are read in vain,
@@ -51,8 +51,8 @@ type updateQueue struct {
 // Update reads n bytes at byte offset off, lets edit modify them, and writes them back, atomically
 // with respect to all other writes. edit may be called repeatedly and must not retain its argument.
 //
-// Concurrent calls on a handle take turns, and nearby ones run together under the context of the oldest, whose result
-// they share. So all calls must be made for the same user, and be canceled together.
+// Concurrent calls on a handle take turns. Those in one window run together under the context of the oldest, whose
+// result they share. So all calls must be made for the same user, and be canceled together.
 func (h *Handle) Update(ctx context.Context, off int64, n int, edit func([]byte)) error {
 	own := &rangeEdit{Range: command.Range{Off: off, End: off + int64(n)}, edit: edit, wake: make(chan struct{})}
 	err := h.updateInBatch(ctx, own)
@@ -119,7 +119,7 @@ func selectBatch(waiting []*rangeEdit, chunkBytes int64) []*rangeEdit {
 		return batch
 	}
 
-	// The ranges of a request must be disjoint. An update that overlaps an older one waits for a later batch.
+	// The ranges of a request must be disjoint. An update that overlaps one in the batch waits for a later batch.
 	for _, e := range waiting[1:] {
 		overlaps := func(other *rangeEdit) bool { return e.Off < other.End && other.Off < e.End }
 		if fits(e) && len(batch) < wire.MaxWriteExtents && !slices.ContainsFunc(batch, overlaps) {
@@ -169,6 +169,8 @@ func (h *Handle) update(ctx context.Context, batch []*rangeEdit, keepSize bool) 
 		h.written.Add(int64(written))
 		b.End(0, written, err)
 	}()
+
+	// Only the ranges of the batch are sure to be read. The gaps between them may hold data of other files.
 	buf := bufpool.Get(n)
 	defer buf.Release()
 
@@ -213,8 +215,8 @@ func (h *Handle) update(ctx context.Context, batch []*rangeEdit, keepSize bool) 
 	return h.withSpace(ctx, locate, func(bool) error { return h.modify(ctx, need, nil, attempt) })
 }
 
-// storeScattered writes the ranges of a batch with one request, and returns their total length. span holds the file's
-// bytes from the start of the batch. The gaps are not written, so holes stay holes.
+// storeScattered writes the ranges of a batch with one request, and returns their total length. span begins at the
+// first range, and is valid only within the ranges. The gaps are not written, so holes stay holes.
 func (m *mutation) storeScattered(ctx context.Context, f *inode, span []byte, batch []*rangeEdit) (int, error) {
 	off := batch[0].Off
 	w := chunkio.Write{Index: uint64(off / int64(f.Layout().ChunkBytes))}

@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"bytes"
+	"errors"
 	"math/rand/v2"
 	"os"
 	"strings"
@@ -86,11 +87,14 @@ func TestBlockSizeSuitsReadersAndWriters(t *testing.T) {
 		t.Errorf("stat prints %q, want %q", got, want)
 	}
 
-	// A program that creates a file with "w+" may go on to seek and read in it.
-	got = sh(t, dir, "exec 3<>g; stat -c %o g; exec 3>&-; stat -c %o g")
-	for size := range strings.FieldsSeq(got) {
-		if size != "65536" && size != "32768" {
-			t.Errorf("the block size of an empty file that is not open write-only is %s", size)
+	// Only the latest open of an empty file counts, also if the kernel has just cached the attributes.
+	for _, flag := range []int{os.O_RDWR, os.O_WRONLY, os.O_RDWR, os.O_WRONLY | os.O_APPEND, os.O_RDONLY} {
+		fd, err := unix.Open(dir+"/empty", flag|unix.O_CREAT|unix.O_CLOEXEC, 0o644)
+		mustSucceed(t, err)
+		var stat unix.Stat_t
+		mustSucceed(t, errors.Join(unix.Fstat(fd, &stat), unix.Close(fd)))
+		if isLarge := stat.Blksize > 64<<10; isLarge != (flag&os.O_WRONLY != 0) {
+			t.Errorf("the block size after an open with flags %#x is %d", flag, stat.Blksize)
 		}
 	}
 }

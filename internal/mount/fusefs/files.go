@@ -78,7 +78,9 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 	// If the file existed, it may have cached readers here, under which this response must not change the size.
 	n.pinEntryAttr(ctx, &out.EntryOut, r)
 	f.addFile(&out.OpenOut, r, &openFile{h, n})
-	n.raiseBlockSize(&out.Attr)
+
+	// The attributes were filled in before this open was recorded.
+	out.Blksize = chooseBlockSize(&e.Attr, n.isWriteOnly.Load())
 	return fuse.OK
 }
 
@@ -159,8 +161,12 @@ func (f *FS) addFile(out *fuse.OpenOut, r kcache.Request, file *openFile) {
 	flags, status := file.inode.Open(r, file.Handle, &a, f.cfg.Cache)
 	out.Fh = addHandle(f.handles, f.handles.files, file)
 	out.OpenFlags = flags
-	if file.isWriteOnly() {
-		file.inode.writeOnlyFiles.Add(1)
+
+	// The kernel may have cached a block size that suits only the previous open. That costs no more than speed, so
+	// we do not wait if the invalidation has to be repeated.
+	isWriteOnly := file.Flags()&syscall.O_ACCMODE == syscall.O_WRONLY
+	if file.inode.isWriteOnly.Swap(isWriteOnly) != isWriteOnly && a.Size == 0 && !file.HasCreated() {
+		file.inode.TryInvalidate()
 	}
 
 	// The mount does not see reads from the page cache, so the statistics count the file's size at each open
@@ -266,9 +272,6 @@ func (f *FS) Fsync(cancel <-chan struct{}, in *fuse.FsyncIn) (status fuse.Status
 // Release implements fuse.RawFileSystem.
 func (f *FS) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
 	h := removeHandle(f.handles, f.handles.files, in.Fh)
-	if h.isWriteOnly() {
-		h.inode.writeOnlyFiles.Add(-1)
-	}
 
 	// Package kcache reads through the inode's handles, so this one is removed there before it is closed.
 	h.inode.Close(h.Handle)

@@ -233,7 +233,7 @@ func fillAttr(out *fuse.Attr, a *posix.Attr) {
 	out.Rdev = a.Rdev
 	out.Uid = a.UID
 	out.Gid = a.GID
-	out.Blksize = chooseBlockSize(a)
+	out.Blksize = chooseBlockSize(a, false)
 
 	// The number of subdirectories in an attached tree is not known, which a link count of 1 tells find(1). Rdev
 	// only holds our mark of the attachment.
@@ -260,24 +260,25 @@ const (
 // -r.
 const dirBlockBytes = 32 << 10
 
-// chooseBlockSize returns st_blksize, from which Python and other runtimes derive the size of a file's buffer. See also
-// raiseBlockSize.
-func chooseBlockSize(a *posix.Attr) uint32 {
-	if a.Mode.IsDir() {
+// chooseBlockSize returns st_blksize, from which Python and other runtimes derive the size of a file's buffer. They
+// call fstat right after the open, so isWriteOnly describes the file's latest open on this mount.
+func chooseBlockSize(a *posix.Attr, isWriteOnly bool) uint32 {
+	switch {
+	case a.Mode.IsDir():
 		return dirBlockBytes
-	}
-	if a.Size == 0 || a.Writing {
+	case a.Size == 0 && isWriteOnly:
+		// Each write is a request. A program that can also read would fill such a buffer after each seek.
+		return maxRequestBytes
+	case a.Size == 0, a.Writing: // an empty file is of use only once it has a writer
 		return uncachedBlockBytes
 	}
 	return readBlockBytes
 }
 
-// raiseBlockSize gives a large buffer to a program that has opened an empty file write-only, since each of its writes
-// is a request. A program that can also read must not get one, because it would fill that buffer after each seek.
-func (n *inode) raiseBlockSize(out *fuse.Attr) {
-	if out.Size == 0 && n.writeOnlyFiles.Load() > 0 {
-		out.Blksize = maxRequestBytes
-	}
+// fillAttr is like the function of that name, for a file that may be open.
+func (n *inode) fillAttr(out *fuse.Attr, a *posix.Attr) {
+	fillAttr(out, a)
+	out.Blksize = chooseBlockSize(a, n.isWriteOnly.Load())
 }
 
 func splitTime(t posix.Time) (sec uint64, nsec uint32) {

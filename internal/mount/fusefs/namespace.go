@@ -195,8 +195,7 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 
 	// The kernel passes a file handle only on behalf of a read or seek, which depend on its cached size and pages.
 	reading := in.Flags()&fuse.FUSE_GETATTR_FH != 0
-	fillAttr(&out.Attr, &e.Attr)
-	n.raiseBlockSize(&out.Attr)
+	n.fillAttr(&out.Attr, &e.Attr)
 	if n.Admit(r, &e.Attr, reading) {
 		out.SetTimeout(timeout)
 		return fuse.OK
@@ -588,7 +587,7 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	n.RecordSetattr(a, in.Valid&(fuse.FATTR_UID|fuse.FATTR_GID) != 0)
 	// No lease applies: the kernel accepts this response even after a concurrent invalidation.
 	out.SetTimeout(n.Lend(r, a, &volume.Lease{}, f.cfg.attrTimeout(a)))
-	fillAttr(&out.Attr, a)
+	n.fillAttr(&out.Attr, a)
 	return fuse.OK
 }
 

@@ -4,7 +4,6 @@ import (
 	"context"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -22,10 +21,9 @@ type inode struct {
 	hasSiblings atomic.Bool                // its file has other nodes
 	changing    atomic.Int32               // see suspendLoans
 	opening     atomic.Int32               // opens that are being served
+	isWriteOnly atomic.Bool                // its latest open had O_WRONLY; see chooseBlockSize
 	move        atomic.Pointer[dentryMove] // see moves.go
 	linkTarget  atomic.Pointer[string]     // of a symlink, if a lookup has brought it
-
-	writeOnlyFiles atomic.Int32 // its open files with O_WRONLY
 
 	// These are guarded by inodeTable.mu.
 	lookups    uint64 // FUSE lookup count
@@ -66,8 +64,7 @@ func swap[T any](n *inode, field *T, value T) (old T) {
 func (n *inode) fillEntryAttr(out *fuse.EntryOut, r kcache.Request, e *volume.Entry, minTimeout time.Duration) {
 	n.DropStaleACL(&e.Attr)
 	out.SetAttrTimeout(n.Lend(r, &e.Attr, nodeLease{lease: &e.Lease, node: n}, minTimeout))
-	fillAttr(&out.Attr, &e.Attr)
-	n.raiseBlockSize(&out.Attr)
+	n.fillAttr(&out.Attr, &e.Attr)
 	replaceSize(out, n.OfferSize(r, e.Attr.Size))
 }
 
@@ -90,8 +87,6 @@ type openFile struct {
 	*volume.Handle
 	inode *inode
 }
-
-func (h *openFile) isWriteOnly() bool { return h.Flags()&syscall.O_ACCMODE == syscall.O_WRONLY }
 
 // handleTable holds the open files and directories by FUSE file handle.
 type handleTable struct {
