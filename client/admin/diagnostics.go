@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -37,6 +38,7 @@ type Daemon struct {
 	Version   string `json:"version,omitempty"`
 	Transport string `json:"transport,omitempty"` // "tcp" or "tcp with TLS"; see also [Client.UsesRDMA]
 	Local     bool   `json:"local,omitempty"`     // short-circuit reads are available
+	Remote    bool   `json:"remote,omitempty"`    // the node is not known to run on this machine
 }
 
 // Probe sends one handshake request directly to a node, without retrying. It detects a dead node
@@ -51,6 +53,7 @@ func (c *Client) Probe(ctx context.Context, node string) (Daemon, error) {
 		return Daemon{}, fmt.Errorf("node %s is unreachable: %w", node, err)
 	}
 	d := Daemon{Boot: r.Node.Boot, Version: r.Version, Transport: "tcp", Local: c.v.Data.CanShortCircuit(n)}
+	d.Remote = n.Host == 0 || n.Host.Machine() != volume.LocalHost().Machine()
 	if r.TLS {
 		d.Transport += " with TLS"
 	}

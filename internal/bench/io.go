@@ -115,7 +115,7 @@ func (b IO) listLimits(w *monitor) []string {
 		return []string{DiskWrite4K, DiskRead4K, ""} // no comparable limit
 	case b.Data.Random:
 		return []string{DiskWrite4K, DiskRead4K, TCP4K}
-	case b.Location.Dir != "", w.countLocalNodes() == len(w.upNodes()) && len(b.Launchers) == 0:
+	case b.Location.Dir != "", w.countLocalNodes() == len(w.upNodes()):
 		return []string{DiskWrite, DiskRead, MemoryCopy}
 	}
 	return []string{DiskWrite, DiskRead, TCP}

@@ -14,6 +14,9 @@ type Report struct {
 	Machine  Machine   `json:"machine"`
 	Series   []Series  `json:"series,omitempty"`
 
+	// SeveralHosts means that nodes or clients ran on other hosts, so that no limit applies.
+	SeveralHosts bool `json:"several_hosts,omitempty"`
+
 	Lookups *Lookups `json:"lookups,omitempty"` // nil without a stat phase, or if the target is a directory
 }
 

@@ -111,8 +111,12 @@ func (c Config) run(ctx context.Context, b benchmark) (_ *Report, err error) {
 	}
 	defer func() { err = errors.Join(err, s.monitor.close()) }()
 
+	// The limits describe this machine's disk, memory and loopback interface. With a node or a client elsewhere, other
+	// disks and the real network set the pace, and a share of these limits would mean nothing.
+	r.SeveralHosts = len(c.Launchers) > 0 || s.monitor.hasRemoteNode()
+
 	// The limits come first. Afterwards they would compete with the cluster's deletion of the benchmark's chunks.
-	if names := b.listLimits(s.monitor); c.Limits.Dir != "" && len(names) > 0 {
+	if names := b.listLimits(s.monitor); c.Limits.Dir != "" && len(names) > 0 && !r.SeveralHosts {
 		r.Limits, err = c.Limits.Measure(ctx, names...)
 		if err != nil {
 			return nil, err

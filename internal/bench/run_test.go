@@ -50,6 +50,30 @@ func TestOperationsPerPhase(t *testing.T) {
 	}
 }
 
+func TestNoLimitsOnSeveralHosts(t *testing.T) {
+	c := newLocalConfig(t)
+	c.Launchers = []string{"env"}
+	c.Limits = Limits{Dir: t.TempDir(), Bytes: 1}
+	r, err := IO{Config: c, Pattern: "random", Size: 8 * 4096}.Run(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	var text strings.Builder
+	if err := r.WriteText(&text); err != nil {
+		t.Fatal(err)
+	}
+	if got := text.String(); strings.Contains(got, "% of") || !strings.Contains(got, "several hosts") {
+		t.Errorf("want a reason instead of shares:\n%s", got)
+	}
+
+	for _, isRemote := range []bool{false, true} {
+		target := Target{Nodes: []TargetNode{{}, {Daemon: admin.Daemon{Remote: isRemote}}}}
+		if target.hasRemoteNode() != isRemote {
+			t.Errorf("hasRemoteNode is wrong for %+v", target.Nodes)
+		}
+	}
+}
+
 func TestWrongDataGivesNoReport(t *testing.T) {
 	for _, tt := range []struct {
 		pattern, phase string

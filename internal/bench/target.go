@@ -153,6 +153,11 @@ func (t *Target) countLocalNodes() int {
 	return len(slices.DeleteFunc(t.upNodes(), func(n TargetNode) bool { return !n.Local }))
 }
 
+// hasRemoteNode reports whether any node that is up runs on another machine.
+func (t *Target) hasRemoteNode() bool {
+	return slices.ContainsFunc(t.Nodes, func(n TargetNode) bool { return n.Remote })
+}
+
 // joinDistinct returns the distinct values of a field across the up nodes, comma-separated.
 func (t *Target) joinDistinct(field func(TargetNode) string) string {
 	var all []string

@@ -106,6 +106,9 @@ func (r *Report) Facts() []Setting {
 	if r.Lookups != nil {
 		add("lookups", r.Lookups.String())
 	}
+	if r.SeveralHosts {
+		add("limits", "none apply to a run on several hosts; run 'benchfs bench limits' on each host")
+	}
 	add("nodes", t.Health)
 	add("durability", t.Durability)
 	add("cold reads", t.Cold)
