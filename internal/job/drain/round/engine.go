@@ -116,6 +116,10 @@ type output struct {
 
 	lost map[string]lostFile // by path at the destination; each attempt of the last round starts it afresh
 
+	// removed has the stubs of the restored files that the last round has not found at the destination. It is atomic
+	// because a measurement that began before that round may still be running.
+	removed atomic.Pointer[map[posix.Stub]bool]
+
 	hasPublished bool // any file
 
 	recopies   []string // see publish.Transaction

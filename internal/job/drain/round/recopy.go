@@ -17,6 +17,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/store/s3"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/snapshot"
 )
 
@@ -32,11 +33,9 @@ func (l *lastRound) forgetVanished(ctx context.Context) (lacking []*part) {
 			p.addNotice(fmt.Sprintf("cannot check that %s still has all that was drained: %s",
 				p.quotePath("."), store.DescribeError(err)))
 		}
-		if len(vanished) == 0 {
-			continue
-		}
 
-		needed := l.chooseRecopies(p.output, vanished)
+		needed, removed := l.chooseRecopies(p.output, vanished)
+		p.removed.Store(&removed)
 		tops := slices.DeleteFunc(slices.Sorted(maps.Keys(needed)), func(name string) bool {
 			return needed[path.Dir(name)]
 		})
@@ -64,9 +63,12 @@ func (l *lastRound) forgetVanished(ctx context.Context) (lacking []*part) {
 }
 
 // chooseRecopies returns those of the vanished paths that must come back. The user may remove what the job has only
-// restored, as git does when it packs a repository. That stays away, and the job has lost nothing.
-func (e *Engine) chooseRecopies(o *output, vanished map[string]bool) map[string]bool {
-	needed := map[string]bool{}
+// restored, as git does when it packs a repository. That stays away, and the job has lost nothing. removed has
+// the stubs that name such files.
+func (e *Engine) chooseRecopies(o *output, vanished map[string]bool,
+) (needed map[string]bool, removed map[posix.Stub]bool) {
+	needed = map[string]bool{}
+	removed = map[posix.Stub]bool{}
 	incomplete := map[string]bool{} // restored files whose data has vanished with them, and their directories
 	addWithParents := func(set map[string]bool, name string) {
 		for ; vanished[name]; name = path.Dir(name) {
@@ -80,6 +82,7 @@ func (e *Engine) chooseRecopies(o *output, vanished map[string]bool) map[string]
 			addWithParents(needed, name)
 		case e.findOutput(e.stubs.Locate(n.Stub)) == o:
 			addWithParents(incomplete, name)
+			removed[n.Stub] = vanished[store.Unescape(n.Stub.Path)] // the stub may name another hard link
 		case n.Attr.Mode.IsRegular() && n.Attr.Size > 0:
 			addWithParents(needed, name) // the nodes may have the only copy
 		}
@@ -92,7 +95,7 @@ func (e *Engine) chooseRecopies(o *output, vanished map[string]bool) map[string]
 			needed[name] = true
 		}
 	}
-	return needed
+	return needed, removed
 }
 
 // findNode returns what the last snapshot has at a path below the directory of a drain, or nil.

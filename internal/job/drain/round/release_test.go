@@ -444,6 +444,18 @@ func TestOnlyLostResultsFailTheJob(t *testing.T) {
 	}
 }
 
+func TestRemovedFilesDoNotCountAsReleased(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/kept=1 dst/removed=22")
+		f.start("job", "+dst:/out")
+		f.do("-dst/removed")
+		f.checkLost(f.finish(), "")
+		if got, err := f.engine.MeasureReleased(f.t.Context()); err != nil || got[0] != 1 {
+			f.t.Errorf("MeasureReleased = %v, %v, want 1 byte", got, err)
+		}
+	})
+}
+
 func TestLostCopyIsNotMistakenForItsSuccessor(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.startReleased("+dst:/out", "/out/f=1")

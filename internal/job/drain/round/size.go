@@ -50,8 +50,11 @@ func (e *Engine) MeasureReleased(ctx context.Context) ([]int64, error) {
 		if err != nil {
 			return nil, err
 		}
+
+		// A file that the owner has removed from the destination keeps its stub, but its data is nowhere.
+		removed := o.removed.Load()
 		for _, f := range files {
-			if !f.Gone {
+			if !f.Gone && (removed == nil || !(*removed)[f.Stub]) {
 				released[i] += f.Attr.Size
 			}
 		}
