@@ -187,9 +187,11 @@ func explainSource(f facts) (evidence, advice string) {
 }
 
 func explainNetwork(f facts) (evidence, advice string) {
-	return "Data was on its way between hosts." + f.describePeer(),
-		"Choose a faster network with --interface, or RDMA with --transport ucx. Send less: use fewer --replicas, " +
-			"and read files on the node that wrote them, after 'benchfs layout set --placement local-first DIR'."
+	// A node cannot time a request before it has read it, so the caller cannot tell that delay from the network's.
+	return "Data was on its way between hosts, or an overloaded node was slow to accept it." + f.describePeer(),
+		"Check the load of the nodes. Choose a faster network with --interface, or RDMA with --transport ucx. " +
+			"Send less: use fewer --replicas, and read files on the node that wrote them, " +
+			"after 'benchfs layout set --placement local-first DIR'."
 }
 
 // describeSlowDisk returns sentences about the slowest disk, or "" if none stands out.

@@ -176,6 +176,21 @@ func TestReportWithGapsIsInconclusive(t *testing.T) {
 	}
 }
 
+func TestStarvedMountMakesReportInconclusive(t *testing.T) {
+	for queued, want := range map[time.Duration]bool{12 * time.Second: false, 20 * time.Second: true} {
+		profile := makeProfile(t, func(p *ioprofile.Profile) {
+			p.CPU = ioprofile.CPUTime{Running: 10 * time.Second, Queued: queued}
+		})
+		_, text, page := build(t, Job{Profiles: map[string][]byte{"a": profile}})
+		for _, got := range []string{text, page} {
+			hasWarning := strings.Contains(got, "CPUs of a were overloaded")
+			if hasWarning != want || strings.Contains(got, "No problems") == want {
+				t.Errorf("queued for %v: the page or the summary is wrong:\n%s", queued, text)
+			}
+		}
+	}
+}
+
 func TestAdviceOnDirectoriesNeedsSeveralNodes(t *testing.T) {
 	for _, tt := range []struct {
 		nodes int

@@ -70,6 +70,27 @@ func (r *Report) addNodes(mounts []mount) {
 	}
 }
 
+// warnOfStarvation names the nodes whose mounts have lacked CPU time for long enough to change the report's verdict.
+func (r *Report) warnOfStarvation() {
+	// A mount times a request only once one of its threads runs and has read it. So the time that those threads
+	// spend in a run queue can hide as much waiting. As in package ioprofile, they may queue behind each other for as
+	// long as they run.
+	var starved []string
+	for _, n := range r.Nodes {
+		cpu := n.mount.CPU
+		if toSeconds(cpu.Queued-cpu.Running) >= max(minStragglerDelay, smallShare*r.Duration) {
+			starved = append(starved, n.Name)
+		}
+	}
+	if starved == nil {
+		return
+	}
+	r.hasGaps = true
+	r.Warning = fmt.Sprintf("The CPUs of %s were overloaded, so the job may have waited much longer than shown, "+
+		"and that delay can appear under other causes, such as the network. Leave BenchFS a core or two on each node.",
+		formatList(starved))
+}
+
 // compareWork tells an imbalance in the job from a node that is served more slowly.
 func compareWork(t, median Traffic) string {
 	bytes := t.ReadBytes + t.WriteBytes

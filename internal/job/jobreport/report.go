@@ -81,6 +81,9 @@ type Report struct {
 	Timeline    Timeline    `json:"timeline"`
 	Notes       []string    `json:"notes"` // failed requests, and what is missing from the report
 
+	// Warning says why the waiting times and their causes are unreliable. It is empty if nothing suggests that.
+	Warning string `json:"warning,omitempty"`
+
 	nodeNames map[string]string // by address; empty without the cluster
 	hasGaps   bool              // some waiting may not have been recorded
 }
@@ -156,6 +159,7 @@ func Build(ctx context.Context, fsys *client.FS, job Job) (*Report, error) {
 	r.addOperations(mounts)
 	r.addSizes(mounts)
 	r.addNodes(mounts)
+	r.warnOfStarvation()
 
 	files := mergeEntries(mounts, mount.listFiles)
 	dirs := mergeEntries(mounts, mount.listDirs)

@@ -72,6 +72,9 @@ func (r *Report) WriteText(w io.Writer) error {
 		writeWrapped(&b, "  straggler  ", n.Name+" "+n.Straggler)
 	}
 
+	if r.Warning != "" {
+		writeWrapped(&b, "Warning: ", r.Warning)
+	}
 	if len(r.Findings) == 0 && r.hasGaps {
 		b.WriteString("Inconclusive: little waiting was recorded, but the record has gaps.\n")
 	} else if len(r.Findings) == 0 {
