@@ -251,7 +251,8 @@ func undo(ctx context.Context, a *app.App, arg, id string) error {
 	}
 	if u.HasGap {
 		a.Warn("other files may have been added, changed or removed since that job; no old versions of them are " +
-			"kept, so those changes remain; check the destination before you resume")
+			"kept, so those changes remain; BenchFS cannot tell which files, or whether they were only touched; " +
+			"check the destination before you resume, for example with 'find -newer'")
 	}
 	lost := []string{}
 	for _, name := range u.Lost {
