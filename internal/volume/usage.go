@@ -33,11 +33,17 @@ func (ss *sessions) reportUsage(ctx context.Context) {
 	case <-ctx.Done():
 		return
 	}
-	if ss.current.Load() != nil || ss.Usage.Mount.Load() || !ss.Usage.HasNews() {
-		return
-	}
-	usage, rollback := ss.Usage.Take()
-	if _, err := route.CallLeader(ctx, ss.Cluster, wire.KeepAlive, &wire.KeepAliveRequest{Usage: usage}); err != nil {
-		rollback()
+
+	// A retried report holds back newer usage, so another follows it.
+	for ss.current.Load() == nil && !ss.Usage.Mount.Load() && ss.Usage.HasNews() {
+		report, isRetry := ss.Usage.Take(false)
+		req := &wire.KeepAliveRequest{Report: report}
+		if _, err := route.CallLeader(ctx, ss.Cluster, wire.KeepAlive, req); err != nil {
+			return
+		}
+		ss.Usage.Confirm(report.Seq)
+		if !isRetry {
+			return
+		}
 	}
 }

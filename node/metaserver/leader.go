@@ -44,6 +44,7 @@ type leader struct {
 	snapshotMetrics *snapshotMetrics
 	capMetrics      capMetrics
 	stubEvents      *metrics.CounterVec
+	reports         *reportTable
 
 	announcements sync.WaitGroup // calls of Config.AnnounceExpiry
 }
@@ -63,6 +64,7 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 		snapshotMetrics: s.snapshots,
 		capMetrics:      s.caps,
 		stubEvents:      s.stubs,
+		reports:         s.reports,
 	}
 	l.gc = &garbageCollector{
 		cfg: s.cfg, term: term, sessions: l.sessions, caps: l.caps, due: make(chan struct{}, 1),

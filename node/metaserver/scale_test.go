@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"runtime"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -34,6 +35,7 @@ type crowd struct {
 	input, output posix.Ino
 	ids           []uint64 // of the sessions
 	usage         []wire.Usage
+	reportSeq     atomic.Uint64
 }
 
 func newCrowd(tb testing.TB, sessions int) *crowd {
@@ -137,7 +139,8 @@ func (c *crowd) lookUp(i int) error {
 }
 
 func (c *crowd) renew(i int) error {
-	r, err := c.keepAlive(c.ctx, &wire.KeepAliveRequest{Session: c.ids[i], Term: c.term.Number(), Usage: c.usage})
+	report := wire.UsageReport{Client: c.ids[i], Seq: c.reportSeq.Add(1), Usage: c.usage}
+	r, err := c.keepAlive(c.ctx, &wire.KeepAliveRequest{Session: c.ids[i], Term: c.term.Number(), Report: report})
 	if err == nil && (len(r.Limits) != 1 || r.Limits[0].Bytes == 0) {
 		err = fmt.Errorf("limits %+v", r.Limits)
 	}

@@ -3,7 +3,10 @@ package metaserver
 import (
 	"context"
 	"slices"
+	"sync"
 	"time"
+
+	"github.com/hashicorp/golang-lru/v2/simplelru"
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -14,17 +17,54 @@ import (
 // clientCaches lists the cache zones that clients may report.
 var clientCaches = []string{"client data", "client locations", "mount data", "mount metadata"}
 
+// maxReporters bounds a [reportTable] to about 7 MB. With fewer entries than active clients, a client could be evicted
+// before its retry arrives.
+const maxReporters = 1 << 16
+
+// reportTable holds the number of each client's last usage report. A client need not have a session, so nothing
+// announces its end, and the least recently active one is evicted instead.
+type reportTable struct {
+	mu   sync.Mutex
+	last *simplelru.LRU[uint64, uint64]
+}
+
+func newReportTable() *reportTable {
+	last, _ := simplelru.NewLRU[uint64, uint64](maxReporters, nil) // fails only if the size is not positive
+	return &reportTable{last: last}
+}
+
+// admit reports whether r has yet to be counted, and assumes that the caller then counts it.
+func (t *reportTable) admit(r *wire.UsageReport) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if last, _ := t.last.Get(r.Client); r.Seq <= last {
+		return false
+	}
+	t.last.Add(r.Client, r.Seq)
+	return true
+}
+
 // recordUsage adds the usage in a keep-alive to the zones and returns the client's new limits.
 func (l *leader) recordUsage(ctx context.Context, r *wire.KeepAliveRequest) []wire.Limit {
+	// A client sends a report again if our reply is lost. It still needs its limits then, so the counters are checked
+	// as usual, but are not added to the zones.
+	isNew := l.reports.admit(&r.Report)
+	merge := func(z *zones.Zone, counters []uint64) bool {
+		if !isNew {
+			return new(zones.Counters).Merge(counters)
+		}
+		return z.Merge(counters)
+	}
+
 	var total zones.Counters
 	var limits []wire.Limit
-	for i := range r.Usage {
-		u := &r.Usage[i]
+	for i := range r.Report.Usage {
+		u := &r.Report.Usage[i]
 
 		// The leader serves no FUSE requests itself, so that zone consists of what the mounts report.
 		if u.Filter == zones.Servers && u.Name == zones.Fuse && r.Session != 0 {
 			z := l.cfg.Zones.Zone(zones.Servers, u.Name)
-			z.Merge(u.Counters)
+			merge(z, u.Counters)
 			l.sessions.countMount(r.Session, z)
 		}
 
@@ -34,7 +74,7 @@ func (l *leader) recordUsage(ctx context.Context, r *wire.KeepAliveRequest) []wi
 		if len(u.Name) > posix.NameMax+1 || u.Filter == "client" || !slices.Contains(config.Filters, u.Filter) {
 			continue
 		}
-		if !l.cfg.Zones.Zone(zones.Filters+"@"+u.Filter, u.Name).Merge(u.Counters) {
+		if !merge(l.cfg.Zones.Zone(zones.Filters+"@"+u.Filter, u.Name), u.Counters) {
 			continue // counters from an incompatible client version
 		}
 
@@ -46,12 +86,12 @@ func (l *leader) recordUsage(ctx context.Context, r *wire.KeepAliveRequest) []wi
 		limits = l.appendLimit(limits, r.Session, u, u.Name)
 	}
 
-	for i := range r.Caches {
-		c := &r.Caches[i]
+	for i := range r.Report.Caches {
+		c := &r.Report.Caches[i]
 
 		// As above, unknown names must not become labels. The conversion to an array would panic if the client had
 		// sent too few counters.
-		if slices.Contains(clientCaches, c.Name) && len(c.Counters) == len(zones.CacheStats{}) {
+		if isNew && slices.Contains(clientCaches, c.Name) && len(c.Counters) == len(zones.CacheStats{}) {
 			l.cfg.Zones.MergeCache(c.Name, r.Session, c.Max, c.Used, (*zones.CacheStats)(c.Counters))
 		}
 	}
@@ -64,7 +104,7 @@ func (l *leader) recordUsage(ctx context.Context, r *wire.KeepAliveRequest) []wi
 	name := zones.ClientOf(ctx)
 	numbers := total.Snapshot()
 	if limit := l.limits.find("client", name); limit != nil && limit.Bytes > 0 {
-		l.cfg.Zones.Zone(writeQuotaGroups["client"], name).Merge(numbers)
+		merge(l.cfg.Zones.Zone(writeQuotaGroups["client"], name), numbers)
 	}
 	return l.appendLimit(limits, r.Session, &wire.Usage{Filter: "client", Counters: numbers}, name)
 }

@@ -248,9 +248,8 @@ type KeepAliveRequest struct {
 	Term    uint64 // term from the previous reply
 	Opened  []posix.Ino
 	Closed  []posix.Ino
-	OpenSeq uint64  // Closed applies only to opens numbered below this
-	Usage   []Usage // since the last call
-	Caches  []CacheUsage
+	OpenSeq uint64 // Closed applies only to opens numbered below this
+	Report  UsageReport
 	Lease   bool   // renew the lease under which a mount uses its capabilities
 	After   uint64 // with Lease: as in [StreamRequest]
 
@@ -258,6 +257,22 @@ type KeepAliveRequest struct {
 	Writable []posix.Ino
 
 	Subjects QuotaSubjects // only while [QuotaState].Enabled
+}
+
+// UsageReport holds what a client has counted since its previous report.
+type UsageReport struct {
+	Client uint64 // random; it outlasts the client's sessions
+	Seq    uint64 // from 1; a retry has the same number and contents
+	Usage  []Usage
+	Caches []CacheUsage
+}
+
+// Code implements [codec.Message].
+func (m *UsageReport) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Client)
+	codec.Uint(c, &m.Seq)
+	codec.Messages(c, &m.Usage)
+	codec.Messages(c, &m.Caches)
 }
 
 // CacheUsage holds the statistics of one client cache.
@@ -313,8 +328,7 @@ func (m *KeepAliveRequest) Code(c *codec.Coder) {
 	codec.Slice(c, &m.Writable, codec.Uint[posix.Ino])
 	codec.Slice(c, &m.Closed, codec.Uint[posix.Ino])
 	codec.Uint(c, &m.OpenSeq)
-	codec.Messages(c, &m.Usage)
-	codec.Messages(c, &m.Caches)
+	m.Report.Code(c)
 	c.Bool(&m.Lease)
 	codec.Uint(c, &m.After)
 	m.Subjects.Code(c)

@@ -7,6 +7,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"math/rand/v2"
 	"os"
 	"os/user"
 	"path"
@@ -40,6 +41,11 @@ type Tracker struct {
 	mu       sync.RWMutex
 	accounts map[accountKey]*Account
 	limits   map[limitKey]*limit
+
+	// report is the last one that was taken. It is sent unchanged until the leader has confirmed it.
+	report      wire.UsageReport
+	isInFlight  bool // report is not confirmed
+	hasRequests bool // report counts at least one
 }
 
 // accountKey identifies a user and a top-level directory, which is empty for the root.
@@ -67,6 +73,7 @@ func NewTracker(job, dir string, maxWait time.Duration) *Tracker {
 	job = cmp.Or(job, os.Getenv("BENCHFS_JOB"), os.Getenv("SLURM_JOB_ID"))
 	return &Tracker{
 		Job: job, dir: dir, maxWait: maxWait, accounts: map[accountKey]*Account{}, limits: map[limitKey]*limit{},
+		report: wire.UsageReport{Client: rand.Uint64()},
 	}
 }
 
@@ -188,6 +195,9 @@ func classOf(err error) zones.Class {
 func (u *Tracker) HasNews() bool {
 	u.mu.RLock()
 	defer u.mu.RUnlock()
+	if u.isInFlight && u.hasRequests {
+		return true
+	}
 	for _, p := range u.accounts {
 		if n := p.Requests(); p.reported == nil && n > 0 || p.reported != nil && n > zones.RequestsOf(p.reported) {
 			return true
@@ -196,16 +206,28 @@ func (u *Tracker) HasNews() bool {
 	return false
 }
 
-// Take returns the usage per zone since the last report. Call rollback if sending it fails.
-func (u *Tracker) Take() (list []wire.Usage, rollback func()) {
+// Take returns the next report, which the caller must not modify. Call [Tracker.Confirm] once the leader has replied.
+// Until then, Take returns the same report with isRetry set, and newer usage waits for the next one. The statistics of
+// caches need a session, since the leader tracks their sizes by it.
+func (u *Tracker) Take(hasSession bool) (_ wire.UsageReport, isRetry bool) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 
+	// A call can fail after the leader has counted its report. The leader recognizes that report by its number. If
+	// its figures were merged into a new one instead, they would count twice.
+	if u.isInFlight {
+		return u.report, true
+	}
+	u.report = wire.UsageReport{Client: u.report.Client, Seq: u.report.Seq + 1}
+	u.isInFlight = true
+	u.hasRequests = false
+	if hasSession {
+		u.report.Caches = u.Caches.take()
+	}
+
 	// The leader adds up what many clients report, and a new leader starts without their totals, so only increases
 	// are sent. The counters themselves are never reset, since requests update them without a lock. Instead each
-	// account remembers what it has reported, and rollback restores that, so that the next report includes this
-	// one.
-	taken := map[*Account][]uint64{}
+	// account remembers what it has reported.
 	sums := map[limitKey][]uint64{}
 	if u.Mount.Load() {
 		// The leader counts mounts by this entry, so even an idle one sends it.
@@ -223,7 +245,7 @@ func (u *Tracker) Take() (list []wire.Usage, rollback func()) {
 		if zones.RequestsOf(delta) == 0 {
 			continue
 		}
-		taken[p] = delta
+		u.hasRequests = true
 		p.reported = now
 
 		// An account is one user in one directory, whereas zones and limits are per user, per directory and per
@@ -237,19 +259,19 @@ func (u *Tracker) Take() (list []wire.Usage, rollback func()) {
 		}
 	}
 	for key, sum := range sums {
-		list = append(list, wire.Usage{Filter: key.filter, Name: key.name, Counters: sum})
+		u.report.Usage = append(u.report.Usage, wire.Usage{Filter: key.filter, Name: key.name, Counters: sum})
 	}
+	return u.report, false
+}
 
-	return list, func() {
-		u.mu.Lock()
-		defer u.mu.Unlock()
+// Confirm records that the leader has received the report with the number seq.
+func (u *Tracker) Confirm(seq uint64) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
 
-		// Subtracting is right even if another report has been taken meanwhile.
-		for p, delta := range taken {
-			for i, n := range delta {
-				p.reported[i] -= n
-			}
-		}
+	// Two calls can carry the same report, as when a session begins. The slower must not confirm the next one.
+	if seq == u.report.Seq {
+		u.isInFlight = false
 	}
 }
 
@@ -288,15 +310,12 @@ func (c *Caches) Register(name string, size func() (capacity, used int64)) *zone
 	return &x.CacheCounters
 }
 
-// Take returns the counter deltas since the last report. Call rollback if sending them fails, and do so before the
-// next Take, whose deltas would otherwise be reported twice. A session sends one renewal at a time.
-func (c *Caches) Take() (list []wire.CacheUsage, rollback func()) {
+// take returns the counter deltas since its last call.
+func (c *Caches) take() (list []wire.CacheUsage) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	// As in Tracker.Take, the leader sums increases, and the counters are updated without a lock and never reset. So
-	// rollback only has to restore what counts as reported.
-	before := map[*cacheStats]zones.CacheStats{}
+	// As in Tracker.Take, the leader sums increases, and the counters are updated without a lock and never reset.
 	for _, x := range c.all {
 		now := x.Snapshot()
 
@@ -305,7 +324,6 @@ func (c *Caches) Take() (list []wire.CacheUsage, rollback func()) {
 		if now == x.reported {
 			continue
 		}
-		before[x] = x.reported
 		delta := now
 		delta.Sub(&x.reported)
 		x.reported = now
@@ -313,13 +331,7 @@ func (c *Caches) Take() (list []wire.CacheUsage, rollback func()) {
 		u.Max, u.Used = x.size()
 		list = append(list, u)
 	}
-	return list, func() {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		for x, reported := range before {
-			x.reported = reported
-		}
-	}
+	return list
 }
 
 // limitKey identifies a zone, such as user "alice" or directory "/scratch".

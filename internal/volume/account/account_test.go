@@ -91,22 +91,31 @@ func TestFailedReportIsRepeated(t *testing.T) {
 	for _, top := range []string{"a", "b"} {
 		u.Get(4711, top).BeginUnlimited().End(1, 0, nil)
 	}
-	takeRequests := func() (byFilter map[string]uint64, rollback func()) {
-		list, rollback := u.Take()
-		byFilter = map[string]uint64{}
-		for _, zone := range list {
-			byFilter[zone.Filter] += zones.RequestsOf(zone.Counters)
-		}
-		return byFilter, rollback
-	}
-	_, rollback := takeRequests()
-	rollback()
+	first, _ := u.Take(true)
 	if !u.HasNews() {
-		t.Error("no news after a rollback")
+		t.Error("no news while a report is unconfirmed")
 	}
-	want := map[string]uint64{"user": 2, "job": 2, "directory": 2}
-	if got, _ := takeRequests(); !maps.Equal(got, want) || u.HasNews() {
-		t.Errorf("requests = %v, want %v; news left: %t", got, want, u.HasNews())
+	u.Get(4711, "a").BeginUnlimited().End(1, 0, nil)
+
+	// The first report is repeated as it was, and the third request waits for the second.
+	for i, requests := range []uint64{2, 1} {
+		report, isRetry := u.Take(true)
+		got := map[string]uint64{}
+		for _, zone := range report.Usage {
+			got[zone.Filter] += zones.RequestsOf(zone.Counters)
+		}
+		want := map[string]uint64{"user": requests, "job": requests, "directory": requests}
+		if !maps.Equal(got, want) || isRetry != (i == 0) || report.Seq != first.Seq+uint64(i) {
+			t.Errorf("report %d has requests %v, want %v; retry: %t", report.Seq, got, want, isRetry)
+		}
+		u.Confirm(report.Seq - 1)
+		if !u.HasNews() {
+			t.Error("a late reply has confirmed the next report")
+		}
+		u.Confirm(report.Seq)
+	}
+	if u.HasNews() {
+		t.Error("news left")
 	}
 }
 

@@ -185,19 +185,16 @@ func (s *Session) renewLocked(ctx context.Context) (ttl time.Duration, err error
 		// here no later than there, however long the reply takes.
 		start := time.Since(s.opened)
 		opened, closed, seq := s.Opens.beginRenewal()
-		usage, rollback := s.env.Usage.Take()
-		caches, rollbackCaches := s.env.Usage.Caches.Take()
+		report, isRetry := s.env.Usage.Take(true)
 		req := &wire.KeepAliveRequest{
 			Session: s.ID, Term: s.term.Load(), Opened: opened, Closed: closed, OpenSeq: seq,
 			Writable: s.Opens.filterWritable(opened),
-			Usage:    usage, Caches: caches, Lease: s.wantsLease(), After: s.Stream.applied.Load(),
+			Report:   report, Lease: s.wantsLease(), After: s.Stream.applied.Load(),
 		}
 		applyQuotas := s.writers.AskQuotas(&req.Subjects)
 		r, err := route.CallLeader(ctx, s.env.Cluster, wire.KeepAlive, req)
-		// The request carries only what is new since the last one. After a failure that is put back for the next.
-		if err != nil {
-			rollback()
-			rollbackCaches()
+		if err == nil {
+			s.env.Usage.Confirm(report.Seq)
 		}
 		s.Opens.endRenewal(opened, closed, err == nil)
 
@@ -222,7 +219,7 @@ func (s *Session) renewLocked(ctx context.Context) (ttl time.Duration, err error
 		if req.Lease {
 			s.renewCache(s.opened.Add(start), r)
 		}
-		s.env.Usage.UpdateLimits(r.Limits, usage)
+		s.env.Usage.UpdateLimits(r.Limits, report.Usage)
 		again := applyQuotas(&r.Quotas)
 
 		// The session has been renewed whether or not this works. A stale map is noticed again by the next request
@@ -235,10 +232,11 @@ func (s *Session) renewLocked(ctx context.Context) (ttl time.Duration, err error
 
 		// Read-only opens are not replicated, so a new leader knows none, and collects no deleted file until each
 		// session has renewed under its term. Do that at once, with the full list. Another round is also needed if
-		// we have only now learned that there are quotas to ask about.
+		// we have only now learned that there are quotas to ask about, or if a retried report has held back newer
+		// usage: this may be the last renewal.
 		if r.Term != s.term.Swap(r.Term) {
 			s.Opens.resendAll()
-		} else if !again {
+		} else if !again && !isRetry {
 			return ttl, nil
 		}
 	}
