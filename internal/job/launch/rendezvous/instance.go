@@ -126,7 +126,11 @@ func (c *Config) lead(ctx context.Context, r *rendezvous, a *participant, report
 	starting, cancel := context.WithCancel(ctx)
 	defer cancel()
 	context.AfterFunc(m.ending, cancel)
-	code, err := m.conclude(c.Coordinate(starting, m, node))
+	code, err := c.Coordinate(starting, m, node)
+	if err != nil {
+		m.loseSilent(ctx)
+	}
+	code, err = m.conclude(code, err)
 
 	// The error is printed before any instance exits, since the scheduler may then kill this one.
 	report(err)

@@ -152,8 +152,8 @@ func (r *participantList) mayBeReplacement(a arrival, now time.Time) bool {
 		return false
 	}
 	old := r.seats[a.Rank]
-	if old.gone || r.cause != nil && r.missing == 0 {
-		return true // this job is ending anyway
+	if old.gone {
+		return true
 	}
 
 	// An instance that is alive polls every second. So any request since the new one has come proves that the rank was
@@ -164,7 +164,14 @@ func (r *participantList) mayBeReplacement(a arrival, now time.Time) bool {
 		r.candidates[a.ID] = now
 	}
 	if old.heard.After(since) {
-		return false
+		if r.cause == nil || r.missing > 0 {
+			return false
+		}
+
+		// This job is ending, so the new instance is early for the next one. The old one may still vanish, and the end
+		// must then not wait for it.
+		r.candidates[a.ID] = now
+		return true
 	}
 	if now.Sub(since) > control.LostAfter {
 		r.lose(old, "does not answer, and has been replaced by "+a.String())

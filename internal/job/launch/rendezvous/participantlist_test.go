@@ -1,13 +1,17 @@
 package rendezvous
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/internal/job/launch/process"
 	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
@@ -159,5 +163,55 @@ func TestReplacementEndsTheJobOnlyIfItsRankIsSilent(t *testing.T) {
 		if s != nil || (err != nil) != isAlive || r.hasLostInstance == isAlive || (r.cause == nil) != isAlive {
 			t.Errorf("alive: %t: got %v, %v, and the job's end is %v", isAlive, s, err, r.cause)
 		}
+	}
+}
+
+// The end of a job must not wait for a second instance that vanishes, whether before its replacement arrives or after.
+func TestReplacementCountsWhileTheJobIsEnding(t *testing.T) {
+	for _, vanishesLater := range []bool{false, true} {
+		r := newParticipantList(newStatus(0, 2))
+		now := time.Now()
+		old, err := r.admit(newStatus(1, 2).Arrival, now)
+		treetest.Must(t, err)
+		r.end(errors.New("another rank is gone"))
+
+		next := newStatus(1, 2).Arrival
+		next.ID = "next"
+		knock := func(wantGone bool) {
+			t.Helper()
+			if s, err := r.admit(next, now); s != nil || err != nil || old.gone != wantGone {
+				t.Fatalf("vanishes later: %t: got %v, %v, and gone: %t", vanishesLater, s, err, old.gone)
+			}
+			now = now.Add(time.Minute)
+		}
+		knock(false)
+		if vanishesLater {
+			old.heard = now
+			knock(false)
+		}
+		knock(true)
+	}
+}
+
+func TestFailedStartIsInterruptedOnlyIfAnInstanceIsSilent(t *testing.T) {
+	for isAlive, want := range map[bool]int{true: 0, false: process.ExitInterrupted} {
+		synctest.Test(t, func(t *testing.T) {
+			m := &Server{participants: newParticipantList(newStatus(0, 3)), changed: make(chan struct{})}
+			m.ending, m.cancel = context.WithCancelCause(t.Context())
+			status := newStatus(1, 3)
+			_, err := m.participants.admit(status.Arrival, time.Now())
+			treetest.Must(t, err)
+			_, err = m.receive(t.Context(), status)
+			treetest.Must(t, err)
+
+			time.Sleep(time.Millisecond)
+			if isAlive {
+				time.AfterFunc(control.PingTimeout, func() { _, _ = m.receive(t.Context(), status) })
+			}
+			m.loseSilent(t.Context())
+			if code, err := m.conclude(0, errors.New("no response")); code != want {
+				t.Errorf("alive: %t: got %d, %v; want %d", isAlive, code, err, want)
+			}
+		})
 	}
 }

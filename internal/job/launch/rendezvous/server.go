@@ -357,6 +357,40 @@ func (m *Server) HasLostInstance() bool {
 	return m.holds(func() bool { return m.participants.hasLostInstance })
 }
 
+// IsGone reports whether nothing more can be expected of the instance of a rank, which must have arrived.
+func (m *Server) IsGone(rank int) bool {
+	return m.holds(func() bool { return m.participants.seats[rank].gone })
+}
+
+// loseSilent follows a failure of the coordinator. A start that waits in vain for a vanished host fails like one that
+// is misconfigured, but is worth running again. So each instance must show that it is still there, or counts as lost.
+func (m *Server) loseSilent(ctx context.Context) {
+	r := &m.participants
+	if m.holds(func() bool { return r.seats[0].orders.Run != nil }) {
+		return // the end of a job finds its lost nodes itself
+	}
+
+	// Earlier requests prove nothing, since the host may have vanished just before the failure. New orders end the
+	// pending polls, so a live instance sends the next at once.
+	since := time.Now()
+	m.order(func(*orders) {})
+	isSilent := func(s *seat) bool { return s.isPresent() && s.heard.Before(since) }
+	haveAllResponded := func() bool { return !slices.ContainsFunc(r.seats[1:], isSilent) }
+	for end := since.Add(control.LostAfter); time.Now().Before(end) && !m.holds(haveAllResponded); {
+		if !backoff.Sleep(ctx, timing.PollInterval) {
+			return
+		}
+	}
+
+	m.update(func() {
+		for _, s := range r.seats[1:] {
+			if isSilent(s) {
+				r.lose(s, "does not answer")
+			}
+		}
+	})
+}
+
 // ListLeftovers describes the descendants that the commands have left.
 func (m *Server) ListLeftovers() (names []string) {
 	m.mu.Lock()
