@@ -344,6 +344,32 @@ func TestRunPerNodeReplacement(t *testing.T) {
 	}
 }
 
+// Two of three hosts vanish and are replaced. Rank 0 must not wait for a leader at each step of its end.
+func TestRunPerNodeQuorumReplaced(t *testing.T) {
+	tier.Require(t, tier.Long)
+	hosts.Require(t)
+	t.Parallel()
+	s, err := hosts.Open(hosts.Config{Hosts: 5, Bin: Build(t), DiskBytes: 4 << 30})
+	mustSucceed(t, err)
+	t.Cleanup(func() { mustSucceed(t, s.Close()) })
+	j := newPerNodeJobOn(t, s)
+
+	const line = byDirectory + `--outage-timeout 1h --drain out:/ -- sh -ec 'cd $BENCHFS_MOUNT
+		if [ -e $NODE_RANK ]; then exit; fi
+		echo saved >$NODE_RANK; benchfs drain wait; echo started; sleep 600'`
+	j.awaitOutput("started", j.startAll(line)...)
+	mustSucceed(t, j.Hosts[1].PowerOff(), j.Hosts[2].PowerOff())
+	start := time.Now()
+	next := []int{j.start(3, 1, line), j.start(4, 2, line)}
+	j.expectExit(interrupted, "gone for good", 0)
+	if elapsed := time.Since(start); elapsed > time.Minute {
+		t.Errorf("rank 0 has ended after %v", elapsed)
+	}
+
+	j.expectExit(0, "", append(next, j.start(0, 0, line))...)
+	j.expectSaved(0, 1, 2)
+}
+
 // Only the evicted instance exits. The others start over, and meet its replacement.
 func TestRunPerNodeRestarts(t *testing.T) {
 	j := newPerNodeJob(t)

@@ -15,6 +15,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
 const (
@@ -121,11 +122,12 @@ func (g *group) watch(n *node) {
 	}
 }
 
-// recordVoters notes which nodes replicate the metadata. Once the cluster has lost its quorum, no leader can tell.
-func (g *group) recordVoters(ctx context.Context) {
-	status, err := admin.New(g.client).Status(ctx)
+// recordVoters notes which nodes replicate the metadata, and reports whether a leader has responded. Once the cluster
+// has lost its quorum, no leader can tell.
+func (g *group) recordVoters(ctx context.Context, fsys *client.FS) bool {
+	status, err := admin.New(fsys).Status(ctx)
 	if err != nil {
-		return // it serves only a message, and must not fail the start
+		return false // the list only explains and shortens waits, and must not fail the start
 	}
 
 	var voters []string
@@ -135,6 +137,23 @@ func (g *group) recordVoters(ctx context.Context) {
 		}
 	}
 	g.voters.Store(&voters)
+	return true
+}
+
+// lacksQuorum reports whether half or more of the last known voters are missing. isMissing gets an index of g.nodes.
+func (g *group) lacksQuorum(isMissing func(int) bool) bool {
+	voters := g.voters.Load()
+	if voters == nil {
+		return false
+	}
+
+	missing := 0
+	for i, n := range g.nodes {
+		if slices.Contains(*voters, n.Node) && isMissing(i) {
+			missing++
+		}
+	}
+	return 2*missing >= len(*voters)
 }
 
 // reportLostQuorum tells the user if the loss of a node has stopped the whole file system. Calls and stage-out would
@@ -144,17 +163,51 @@ func (g *group) reportLostQuorum(latest *node) {
 	if voters == nil || !slices.Contains(*voters, latest.Node) {
 		return
 	}
-
-	reachable := 0
-	for _, n := range g.listReachable() {
-		if slices.Contains(*voters, n.Node) {
-			reachable++
-		}
-	}
-	if 2*reachable <= len(*voters) {
+	if g.lacksQuorum(func(i int) bool { return g.nodes[i].isLost() }) {
 		g.report(latest, fmt.Sprintf("no quorum of the metadata members (%s) is reachable; no results can be saved "+
 			"until more than half of them are", strings.Join(*voters, ", ")))
 	}
+}
+
+var errQuorumGone = errors.New("half or more of the metadata members are gone for good")
+
+// watchQuorum gives up the cluster once its quorum cannot return. Each step of the job's end would otherwise wait for a
+// leader until its own timeout, while the replacements of the lost nodes are idle. isGone reports whether the instance
+// of a rank is.
+//
+// Only calls to the cluster are cut short. A round that has its record is still completed at the destination, and the
+// last round fails as it would have after the timeouts, so the nodes keep their data.
+func (g *group) watchQuorum(isGone func(rank int) bool) {
+	fsys := g.client // disconnect clears the field
+	g.watchers.Go(func() {
+		if g.awaitQuorumGone(isGone, func(ctx context.Context) bool { return g.recordVoters(ctx, fsys) }) {
+			g.log.Printf("%v; no longer waiting for the cluster", errQuorumGone)
+			g.giveUp(errQuorumGone)
+			volume.Unwrap(fsys).Abort()
+		}
+	})
+}
+
+// awaitQuorumGone returns true when the quorum cannot return, and false if the group is stopped first. refresh is
+// recordVoters.
+func (g *group) awaitQuorumGone(isGone func(rank int) bool, refresh func(context.Context) bool) bool {
+	// A silent node may return while its instance has a seat, and an agent may outlive its instance.
+	isMissing := func(i int) bool { return isGone(i) && g.nodes[i].isLost() }
+	for backoff.Sleep(g.ctx, control.PingInterval) {
+		if !g.lacksQuorum(isMissing) {
+			continue
+		}
+
+		// The list may be out of date, since a leader replaces silent members by other nodes. The missing ones have
+		// been silent for long enough that a quorum without them would have elected a leader by now.
+		ctx, cancel := context.WithTimeout(g.ctx, control.LostAfter)
+		hasLeader := refresh(ctx)
+		cancel()
+		if !hasLeader && g.lacksQuorum(isMissing) {
+			return !g.stopping.Load()
+		}
+	}
+	return false
 }
 
 // isWhole reports whether no node is lost.

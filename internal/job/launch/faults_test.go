@@ -102,6 +102,37 @@ func TestDeadNodeDoesNotStallTheEnd(t *testing.T) {
 	})
 }
 
+func TestClusterIsGivenUpOnlyIfItsQuorumCannotReturn(t *testing.T) {
+	tests := []struct {
+		name         string
+		silent, gone []int
+		hasLeader    bool
+		want         bool
+	}{
+		{"two voters replaced", []int{1, 2}, []int{1, 2}, false, true},
+		{"one may return", []int{1, 2}, []int{1}, false, false},
+		{"an agent outlives its instance", []int{1}, []int{1, 2}, false, false},
+		{"one is no voter", []int{2, 3}, []int{2, 3}, false, false},
+		{"the voters have changed", []int{1, 2}, []int{1, 2}, true, false},
+	}
+	for _, tt := range tests {
+		synctest.Test(t, func(t *testing.T) {
+			agents := []*fakeAgent{{}, {}, {}, {}}
+			g := attachFakes(t, agents...)
+			g.voters.Store(&[]string{"cn0", "cn1", "cn2"})
+			for _, i := range tt.silent {
+				agents[i].down.Store(true)
+			}
+
+			defer time.AfterFunc(time.Minute, g.cancel).Stop()
+			isGone := func(rank int) bool { return slices.Contains(tt.gone, rank) }
+			if got := g.awaitQuorumGone(isGone, func(context.Context) bool { return tt.hasLeader }); got != tt.want {
+				t.Errorf("%s: given up: %t", tt.name, got)
+			}
+		})
+	}
+}
+
 func TestSilentNodeKeepsItsWriters(t *testing.T) {
 	for _, inspectedOnce := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {

@@ -49,6 +49,9 @@ type group struct {
 
 	voters atomic.Pointer[[]string] // see recordVoters; may be nil
 
+	usable context.Context // canceled, with the cause, when watchQuorum gives up the cluster
+	giveUp context.CancelCauseFunc
+
 	mounts     context.Context // canceled, with the cause, when the first mount has ended
 	failMounts context.CancelCauseFunc
 
@@ -60,6 +63,7 @@ type group struct {
 func newGroup(secretFile string, credentials *auth.Credentials, log *log.Logger) *group {
 	g := &group{clientAuth: auth.Files{Secret: secretFile}, log: log, credentials: credentials, created: time.Now()}
 	g.ctx, g.cancel = context.WithCancel(context.Background())
+	g.usable, g.giveUp = context.WithCancelCause(context.Background())
 	g.mounts, g.failMounts = context.WithCancelCause(context.Background())
 	return g
 }

@@ -264,7 +264,10 @@ func (j *Job) setUp(ctx context.Context, o *outputs, p control.Plan, salvage con
 	if err := g.start(ctx, j.Allocation, j.Program, p, j.Timeout); err != nil {
 		return err
 	}
-	g.recordVoters(ctx)
+	g.recordVoters(ctx, g.client)
+	if j.instances != nil {
+		g.watchQuorum(j.instances.IsGone)
+	}
 
 	// Only the command needs mounts, since staging uses clients of its own. Local nodes share one mount point, so
 	// only the first of them mounts.

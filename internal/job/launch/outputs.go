@@ -55,6 +55,7 @@ func (o *outputs) open(ctx context.Context, p control.Plan, isTakeover bool, byt
 		Successor:   isTakeover || o.salvaged,
 		Workers:     o.g.listWorkers,
 		CheckMounts: o.g.checkSnapshot,
+		Usable:      o.g.usable,
 		BytesPerSec: bytesPerSec,
 		Warn:        func(text string) { o.g.log.Print(text) },
 		Shorten:     func(text string) string { return newMissingList(o.specs).shorten(text) },

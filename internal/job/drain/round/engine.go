@@ -58,6 +58,10 @@ type Options struct {
 	// CheckMounts, if set, follows the snapshot of each round but the last. It fails if a mount of the job has ended,
 	// or has had a loss that the snapshot may not list.
 	CheckMounts func() error
+
+	// Usable ends, with the cause, when the cluster is beyond recovery. The caller then aborts the engine's client, and
+	// the engine ends the copies of the workers, which have clients of their own. Publishing is not affected.
+	Usable context.Context
 }
 
 // Engine runs the rounds of one job. Its methods and those of its rounds must not be called concurrently, except where
@@ -140,6 +144,9 @@ func Open(ctx context.Context, fsys *client.FS, specs []stage.Spec, options Opti
 	}
 	if options.Shorten == nil {
 		options.Shorten = func(text string) string { return text }
+	}
+	if options.Usable == nil {
+		options.Usable = context.Background()
 	}
 	e := &Engine{
 		fsys: fsys, volume: volume.Unwrap(fsys), options: options, limiter: transfer.NewLimiter(options.BytesPerSec),

@@ -1,6 +1,7 @@
 package round
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -233,7 +234,8 @@ func (l *lastRound) attempt(ctx context.Context) error {
 	}
 	c, sources, err := l.snapshotSources(ctx)
 	if err != nil {
-		return fmt.Errorf("%w: %w", errUnlisted, err)
+		// An aborted client says only that it is closed.
+		return fmt.Errorf("%w: %w", errUnlisted, cmp.Or(context.Cause(l.options.Usable), err))
 	}
 	r := &Round{engine: l.Engine, snapshot: c, hasFailed: l.failed.Load()}
 	l.round = r

@@ -171,6 +171,43 @@ func TestDeadMountKeepsLastWholeState(t *testing.T) {
 	})
 }
 
+// stuckWorker waits for a node that is gone.
+type stuckWorker struct{ onTask func() }
+
+func (w stuckWorker) Do(ctx context.Context, _ transfer.Task) (transfer.Result, error) {
+	w.onTask()
+	<-ctx.Done()
+	return transfer.Result{}, ctx.Err()
+}
+
+func TestUnusableClusterEndsCopiesAndKeepsLastState(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/shard=good")
+		f.start("job", "+dst:/out")
+		f.do("/out/shard=newer")
+		for i := range 300 { // fewer would not be worth the workers
+			f.do(fmt.Sprintf("/out/%d=x", i))
+		}
+
+		errGone := errors.New("no quorum")
+		usable, giveUp := context.WithCancelCause(f.t.Context())
+		defer giveUp(nil)
+		f.engine.options.Usable = usable
+		o := f.engine.outputs[0]
+		o.exporter.Close()
+		o.exporter = nil
+		f.engine.options.Workers = func() []transfer.Worker {
+			return []transfer.Worker{stuckWorker{func() { giveUp(errGone) }}}
+		}
+		f.must(f.engine.openDestination(f.t.Context(), o, false))
+
+		if r := f.finish(); !errors.Is(r.Specs[0].Failure, errGone) || !r.Salvageable {
+			f.t.Errorf("%+v", r)
+		}
+		f.checkFiles("dst", "shard=good")
+	})
+}
+
 func TestRecordedLossStopsRoundsOfSuccessor(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.do("dst/shard=good")

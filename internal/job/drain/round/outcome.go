@@ -47,6 +47,7 @@ func (l *lastRound) handleFailure(ctx context.Context, cause error) {
 			}
 		}
 		command += "'"
+		isCutShort := ctx.Err() != nil || errors.Is(cause, context.Cause(l.options.Usable))
 		switch {
 		case p.dest == nil || errors.Is(cause, publish.ErrSuperseded):
 			// This job may not write there.
@@ -55,7 +56,7 @@ func (l *lastRound) handleFailure(ctx context.Context, cause error) {
 				"salvage the results or run " + command)
 		case l.round == nil || p.isEmpty() && len(p.problems) == 0:
 			// There is nothing to save.
-		case !l.round.isPrepared || errors.Is(cause, snapshot.ErrBroken) || ctx.Err() != nil:
+		case !l.round.isPrepared || errors.Is(cause, snapshot.ErrBroken) || isCutShort:
 			// What has been staged is not known to be complete and right, so it cannot pass for survivors.
 			p.addNotice("nothing was published; what has been copied is kept for a salvage run, or for " + command)
 		default:

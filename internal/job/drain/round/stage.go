@@ -241,7 +241,14 @@ func (r *Round) Stage(ctx context.Context) error {
 		return nil
 	}
 
-	group, groupCtx := errgroup.WithContext(ctx)
+	// The workers would wait for lost nodes until their own timeouts.
+	copying, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	usable := r.engine.options.Usable
+	unregister := context.AfterFunc(usable, func() { cancel(context.Cause(usable)) })
+	defer unregister()
+
+	group, groupCtx := errgroup.WithContext(copying)
 	for _, p := range r.parts {
 		group.Go(func() error { return p.wrapError(r.stagePart(groupCtx, p)) })
 	}
