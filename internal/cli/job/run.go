@@ -197,7 +197,7 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 		return err
 	}
 
-	code, err := j.WithRestarts(func() int {
+	code, err := j.WithRestarts(ctx, func() int {
 		if j.HasInstances() {
 			return j.RunInstance(ctx, v.Report)
 		}

@@ -80,12 +80,22 @@ type Job struct {
 const reportTimeout = timing.SchedulerGrace / 3
 
 // Run runs the job and returns its exit status, which [lifecycle.end] decides, or 0 if an error has prevented the
-// start. An error means that something other than the command failed. ctx cancels startup and stage-in only; later, Run
-// handles the process's signals itself.
-func (j *Job) Run(ctx context.Context) (code int, err error) {
+// start. An error means that something other than the command failed. ctx cancels startup and stage-in only, as a stop
+// signal does, and the job then counts as interrupted. Later, Run handles the process's signals itself.
+func (j *Job) Run(ctx context.Context) (int, error) {
 	ctx, signals, stop := catchSignals(ctx)
 	defer stop()
+	code, err := j.coordinate(ctx, signals)
 
+	// The error is not examined, since a step that is canceled can fail in any way.
+	if code == 0 && err != nil && ctx.Err() != nil {
+		code = process.ExitInterrupted
+	}
+	return code, err
+}
+
+// coordinate does the work of [Job.Run]. Signals cancel the start only through ctx, so the caller knows of each.
+func (j *Job) coordinate(ctx context.Context, signals chan os.Signal) (code int, err error) {
 	// Whatever can be checked is checked before a node starts, so that a mistake costs seconds and not the job's
 	// results.
 	if code, err := j.checkCommand(); err != nil {
@@ -506,7 +516,11 @@ func (j *Job) RunInstance(ctx context.Context, report func(error)) int {
 		j.instances = m
 		j.Allocation.Instances = m
 		j.Allocation.Nodes = slices.Repeat([]string{node}, j.Rank.Count)
-		return j.Run(ctx)
+
+		// The instance reads the other channel, and the coordinator must see the signals too.
+		own := make(chan os.Signal, process.SignalBuffer)
+		process.CatchSignals(own)
+		return j.coordinate(ctx, own)
 	}
 	return rendezvous.Run(ctx, config, signals, report)
 }

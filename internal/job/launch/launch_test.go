@@ -9,9 +9,11 @@ import (
 	"syscall"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/job/launch/control"
+	"github.com/benchfs/benchfs/internal/job/launch/process"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/test/support/treetest"
 )
@@ -57,6 +59,30 @@ func TestOnlySecondInterruptAbortsStageOut(t *testing.T) {
 			}
 		}
 	})
+}
+
+// No signal is sent, so rank 0's instance never reports one. That is the worst case of a late report.
+func TestStopDuringStartIsAnInterruption(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	newJob := func() *Job {
+		return &Job{
+			Command: []string{"true"}, Program: "/bin/false", Scratch: []string{t.TempDir()},
+			Settings: config.Default(), Log: io.Discard, Timeout: time.Minute, JoinTimeout: time.Minute,
+		}
+	}
+
+	j := newJob()
+	j.Allocation.Nodes = []string{"node0"}
+	if code, err := j.Run(ctx); code != process.ExitInterrupted {
+		t.Errorf("a single job has status %d: %v", code, err)
+	}
+
+	j = newJob()
+	j.Rank = findRankAt(t, t.TempDir())
+	if code := j.RunInstance(ctx, func(err error) { t.Log(err) }); code != process.ExitInterrupted {
+		t.Errorf("rank 0 has status %d", code)
+	}
 }
 
 func TestFailedNodeCancelsStart(t *testing.T) {

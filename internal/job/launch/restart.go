@@ -1,6 +1,7 @@
 package launch
 
 import (
+	"context"
 	"crypto/rand"
 	"crypto/sha256"
 	"errors"
@@ -20,11 +21,11 @@ const restartsEnv = "BENCHFS_INSTANCE_RESTARTS"
 
 // WithRestarts calls run, which runs the job and returns its exit status. If the job was interrupted although this
 // process was not told to end, the process starts over with the same arguments, up to MaxRestarts times. WithRestarts
-// then does not return.
+// then does not return. The end of ctx stands for a stop signal that has come before this call.
 //
 // A scheduler thus has to replace only the node that it has taken away. Kubernetes doubles its delay for each pod that
 // fails, so the survivors must not fail too.
-func (j *Job) WithRestarts(run func() int) (status int, _ error) {
+func (j *Job) WithRestarts(ctx context.Context, run func() int) (status int, _ error) {
 	if j.MaxRestarts == 0 {
 		return run(), nil
 	}
@@ -44,7 +45,7 @@ func (j *Job) WithRestarts(run func() int) (status int, _ error) {
 	}
 
 	status = run()
-	if status != process.ExitInterrupted || len(stops) > 0 || restarts >= j.MaxRestarts {
+	if status != process.ExitInterrupted || len(stops) > 0 || ctx.Err() != nil || restarts >= j.MaxRestarts {
 		return status, nil
 	}
 

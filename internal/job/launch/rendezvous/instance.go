@@ -130,6 +130,13 @@ func (c *Config) lead(ctx context.Context, r *rendezvous, a *participant, report
 	if err != nil {
 		m.loseSilent(ctx)
 	}
+
+	// A signal cancels the start at once, and this instance's own report of it may still be on its way.
+	m.update(func() {
+		if s := m.participants.seats[0]; ctx.Err() != nil && s.orders.Run == nil {
+			m.participants.end(terminationError{fmt.Errorf("%s was told to terminate", s.status.Arrival)})
+		}
+	})
 	code, err = m.conclude(code, err)
 
 	// The error is printed before any instance exits, since the scheduler may then kill this one.
