@@ -147,8 +147,10 @@ func TestRunPerNodeFailsTogether(t *testing.T) {
 	all := j.startAll(byDirectory + saveOnTerm)
 	j.awaitOutput("started", all...)
 	j.expectExit(1, "has arrived twice", j.start(2, 0, byDirectory+saveOnTerm), j.start(2, 1, byDirectory+saveOnTerm))
-	mustSucceed(t, hosts.WriteFile(j.Home+"/exit2", "7"))
-	j.expectExit(7, "rank 2 on h3: the command has exited with status 7", all...)
+
+	// That is the status of a death by SIGTERM, but no instance has got a signal.
+	mustSucceed(t, hosts.WriteFile(j.Home+"/exit2", "143"))
+	j.expectExit(143, "rank 2 on h3: the command has exited with status 143", all...)
 	j.expectSaved(0, 1)
 	j.expectClean()
 	mustSucceed(t, os.Remove(j.Home+"/meet"))

@@ -91,6 +91,7 @@ func (e *execution) run(signals <-chan os.Signal) (status int, _ error) {
 	happened, finishErr := e.finish(finishing, s, record)
 	err := errors.Join(commandErr, finishErr)
 	happened.failed = err != nil
+	happened.evicted = j.instances != nil && j.instances.HasSignaledInstance()
 	e.update(func(l *lifecycle) { status = l.end(happened) })
 
 	// Otherwise a user would see a failure without any error.

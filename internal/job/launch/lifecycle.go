@@ -121,6 +121,7 @@ func (l *lifecycle) isInterrupted() bool { return l.stoppedBy == bySignal || l.s
 type incidents struct {
 	lostNode        bool // or its mount
 	lostDestination bool // another job has taken it
+	evicted         bool // one of several instances has received a termination signal, at any time
 	failed          bool // some step has returned an error
 }
 
@@ -138,6 +139,10 @@ func (l *lifecycle) end(i incidents) int {
 	case i.lostDestination:
 	// The command's status cannot be trusted: it may have failed because of the loss, or have missed it.
 	case i.lostNode && l.hasCommand:
+		return process.ExitInterrupted
+	// A scheduler that signals all processes may reach the command first, whose death then looks like a failure. Our
+	// own signal follows, and tells it from a command that has that status for reasons of its own.
+	case l.exitCode == process.ExitTerminated && (i.evicted || l.stoppedBy == byEviction):
 		return process.ExitInterrupted
 	case !l.isCutShort || !l.hasCommand:
 	case l.stoppedBy == byEviction:

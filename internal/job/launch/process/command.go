@@ -16,6 +16,7 @@ const (
 	ExitNotExecutable = 126
 	ExitNotFound      = 127
 	ExitSignalBase    = 128
+	ExitTerminated    = ExitSignalBase + int(syscall.SIGTERM)
 )
 
 // ExitInterrupted is the exit status of a job that was stopped or has lost a node, and should be run again. It is
@@ -29,14 +30,15 @@ const ExitPollInterval = 10 * time.Millisecond
 // Result is how a command has ended.
 type Result struct {
 	Code      int           // its exit status, as a shell would report it
-	Grace     time.Duration // what remains of the grace period; 0 unless the command was stopped
+	Grace     time.Duration // what remains of the grace period; 0 unless that has begun
 	Leftovers *Descendants  // what it has left running
 }
 
 // RunCommand runs cmd on this process's standard streams, below a reaper that it starts from program. It forwards
 // signals. After the first stop signal, it calls onStop, and kills the command and its descendants once grace has
-// passed. A command also counts as stopped if it dies of SIGTERM, or exits after its reaper has got a stop signal. The
-// result is valid even with an error, which means that the command could not be run to its end.
+// passed. A command also counts as stopped if it exits after its reaper has got a stop signal. The status
+// [ExitTerminated] alone only starts the grace period. The result is valid even with an error, which means that the
+// command could not be run to its end.
 func RunCommand(
 	program string, cmd *exec.Cmd, signals <-chan os.Signal, grace time.Duration, onStop func(),
 ) (Result, error) {
@@ -57,6 +59,9 @@ func RunCommand(
 	beginGrace := sync.OnceFunc(func() {
 		deadline = time.Now().Add(grace)
 		expired = time.After(grace)
+	})
+	stop := sync.OnceFunc(func() {
+		beginGrace()
 		onStop()
 	})
 
@@ -72,7 +77,7 @@ func RunCommand(
 
 			// Other signals are only passed on, since jobs use them to request a checkpoint and then continue.
 			if IsStopSignal(s) {
-				beginGrace()
+				stop()
 			}
 			all.send(s)
 		case <-expired:
@@ -80,19 +85,23 @@ func RunCommand(
 		case exit := <-exited:
 			// A scheduler signals all processes, and may reach the command before this one. A shell then dies at
 			// once while its children are still saving their state. They get the same grace as if the signal had
-			// come through here, or stage-out would miss what they write.
-			//
-			// A command with a handler may likewise exit with 0 before this process has seen its own signal. Only the
-			// reaper knows the order of the two events, and without it the job would count as a success.
-			if exit.WasStopped || exit.Code == ExitSignalBase+int(syscall.SIGTERM) {
+			// come through here, or stage-out would miss what they write. But the status does not prove a stop: a
+			// script that ends with 'kill $!; wait $!' or 'kill 0' has it too, and would be run again forever.
+			if exit.Code == ExitTerminated {
 				beginGrace()
 			}
 
-			if expired != nil {
-				all.awaitOrKill(deadline, signals)
+			// A command with a handler may likewise exit with 0 before this process has seen its own signal. Only the
+			// reaper knows the order of the two events, and without it the job would count as a success.
+			if exit.WasStopped {
+				stop()
 			}
 
-			// If the command was not stopped, deadline is the zero time, and no grace is left.
+			if expired != nil {
+				all.awaitOrKill(deadline, signals, stop)
+			}
+
+			// If the grace period has not begun, deadline is the zero time, and no grace is left.
 			result := Result{Code: exit.Code, Grace: max(0, time.Until(deadline)), Leftovers: all}
 			if exit.Error != "" {
 				return result, errors.New(exit.Error)

@@ -81,7 +81,8 @@ func TestSignalsAndDescendants(t *testing.T) {
 		words        string
 	}{
 		{name: "failure", script: "exit 1", code: 1},
-		{name: "death by SIGTERM", script: "exit 143", code: 143, isStopped: true},
+		{name: "a helper's death by SIGTERM", script: "exit 143", code: 143},
+		{name: "a SIGTERM for the command alone", script: "kill $$", code: 143},
 		{name: "success after a SIGTERM for all processes", script: "kill $PPID; sleep 0.2 || true", isStopped: true},
 		{"a notice spares the children", parent, []os.Signal{syscall.SIGUSR1}, 0, false, "parent"},
 		{"an alarm is only a notice", parent, []os.Signal{syscall.SIGALRM}, 0, false, "parent"},

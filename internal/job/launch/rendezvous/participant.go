@@ -168,7 +168,7 @@ func (a *participant) superviseCommand(ctx context.Context) {
 				a.reportTermination()
 			}
 		case run := <-a.run:
-			exit := outcome{process.ExitSignalBase + int(syscall.SIGTERM), "the command was not started"}
+			exit := outcome{process.ExitTerminated, "the command was not started"}
 			var descendants *process.Descendants
 			if !terminated && !periodic.IsClosed(a.terminate) {
 				exit, descendants = a.runCommand(run)
@@ -199,7 +199,11 @@ func (a *participant) runCommand(run RunOrder) (outcome, *process.Descendants) {
 	variables := slices.Concat(run.Env, a.config.Rank.ListVariables(run.Master))
 	r, err := a.config.RunCommand(variables, signals, func() {
 		close(stopping)
-		a.reportTermination()
+
+		// Rank 0 must not take the result of its own order for a signal from the scheduler.
+		if !periodic.IsClosed(a.terminate) {
+			a.reportTermination()
+		}
 	})
 	if err != nil {
 		return outcome{r.Code, err.Error()}, r.Leftovers

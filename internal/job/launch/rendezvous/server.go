@@ -391,6 +391,14 @@ func (m *Server) loseSilent(ctx context.Context) {
 	})
 }
 
+// HasSignaledInstance reports whether an instance has received a termination signal, even if the job was ending by
+// then.
+func (m *Server) HasSignaledInstance() bool {
+	return m.holds(func() bool {
+		return slices.ContainsFunc(m.participants.seats, func(s *seat) bool { return s != nil && s.status.Terminated })
+	})
+}
+
 // ListLeftovers describes the descendants that the commands have left.
 func (m *Server) ListLeftovers() (names []string) {
 	m.mu.Lock()
