@@ -69,5 +69,13 @@ func TestRestartedContainerRemovesItsScratchData(t *testing.T) {
 			if unshare --pid --kill-child --mount-proc `+Build(t)+`/benchfs run --nodes=1 --scratch scratch \
 				--stage-out out:/missing -- `+Build(t)+`/benchfs mkdir /results; then exit 1; fi
 		done
-		test "$(ls scratch | wc -l)" = 4`)
+		test "$(ls scratch | wc -l)" = 4
+
+		# This one fails likewise, but asks for another run, which takes its place.
+		for i in 1 2; do
+			unshare --pid --kill-child --mount-proc `+Build(t)+`/benchfs run --nodes=1 --scratch scratch \
+				--stage-out out:/missing -- sh -ec 'benchfs mkdir /results; exit 75' 2>log || test $? = 75
+			grep -q 'again in a container can remove that data' log
+		done
+		test "$(ls scratch | wc -l)" = 5`)
 }

@@ -211,6 +211,7 @@ func (e *execution) finish(ctx context.Context, s *finalizer, record jobreport.J
 
 	// The data stays if another attempt could save more, and after a salvage run that was not asked to save anything.
 	onlyInspects := j.Salvage != "" && len(j.StageOut) == 0
+	e.update(func(l *lifecycle) { g.isInterrupted = l.asksForRestart(i) })
 	err = errors.Join(err, g.stop(salvageable || onlyInspects))
 	if salvageable {
 		stageErr = describeIncomplete(stageErr, e.salvage)

@@ -32,6 +32,8 @@ const requestTimeout = 2 * flushTimeout
 
 // group is a coordinator's view of the cluster.
 type group struct {
+	isInterrupted bool // see [control.StopRequest]; set before stop is called
+
 	nodes       []*node
 	clientAuth  auth.Files // for clients of the cluster
 	log         *log.Logger
@@ -362,7 +364,7 @@ func (g *group) stop(keep bool) error {
 	// In the second round agents exit, which the pings must not report as faults.
 	g.stopping.Store(true)
 	return visitAll(g.nodes, requestTimeout, func(ctx context.Context, n *node) error {
-		r := control.StopRequest{Keep: keep}
+		r := control.StopRequest{Keep: keep, IsInterrupted: g.isInterrupted}
 
 		// If the agent is dead or dies now, watch launches another, which sees this and only cleans up.
 		n.update(func() { n.state.Stop = &r })

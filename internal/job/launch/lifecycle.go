@@ -125,6 +125,12 @@ type incidents struct {
 	failed          bool // some step has returned an error
 }
 
+// asksForRestart reports whether the job would have the status for another run if it ended now.
+func (l *lifecycle) asksForRestart(i incidents) bool {
+	trial := *l
+	return trial.end(i) == process.ExitInterrupted
+}
+
 // end returns the job's exit status.
 func (l *lifecycle) end(i incidents) int {
 	if l.phase == starting {

@@ -76,6 +76,9 @@ func (j *Job) describeSalvage(p control.Plan, specs []stage.Spec) string {
 	if j.HasInstances() {
 		place += ", and each must run the line below, started as the job was"
 	}
+	if j.Salvage == "" { // see [nodedir.Dir.RemoveEarlierAttempts]
+		place += ". If the job was interrupted, running it again in a container can remove that data"
+	}
 	return fmt.Sprintf("the nodes keep the data in %s. To salvage it:\n  %s", place, command)
 }
 

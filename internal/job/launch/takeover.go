@@ -140,6 +140,7 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 		out = f
 	}
 	g := newGroup(p.SecretFile, credentials, log.New(io.Discard, "benchfs: ", 0))
+	g.isInterrupted = true
 	defer g.close()
 
 	// The other agents watch this coordinator as they did the first, so that the next candidate follows if it dies.

@@ -344,7 +344,7 @@ func (a *agent) cleanUp() error {
 			a.mount.finalize(ctx)
 		}
 	}
-	return a.stop(control.StopRequest{Keep: keep})
+	return a.stop(control.StopRequest{Keep: keep, IsInterrupted: true})
 }
 
 // routes returns the handler of the coordinator's requests. The coordinator retries most of them when a response is
@@ -514,7 +514,9 @@ func (a *agent) stop(r control.StopRequest) error {
 
 		a.updateState(func(s *control.NodeState) { s.Stop = &r })
 
-		if r.Keep {
+		// Each interruption is followed by another run, so protecting that data would fill the disk. But data that a
+		// user has begun to salvage must stay.
+		if r.Keep && (!r.IsInterrupted || a.plan.Mode != control.ModeJob) {
 			_ = a.dir.SaveAttempt(true) // on a full disk the file ends up empty, which protects the data too
 		}
 

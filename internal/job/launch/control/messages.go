@@ -68,6 +68,10 @@ type FinalizeResult struct {
 // StopRequest ends a node's part in a cluster.
 type StopRequest struct {
 	Keep bool // keep the node's data
+
+	// IsInterrupted says that the job was killed or asks for another run. The restart of its container may then remove
+	// the kept data.
+	IsInterrupted bool
 	// Abort limits the request to a service's daemon that this agent has started.
 	Abort bool
 }

@@ -21,7 +21,7 @@ type attempt struct {
 	Hostname, Boot string
 	InitStart      uint64 // when process 1 has started; it changes with each start of a container
 	Instance       string // the value of [control.InstanceEnv]
-	IsKept         bool   // the job has ended, and has told its user to salvage the data
+	IsKept         bool   // the job has ended for good, and has told its user to salvage the data
 }
 
 func describeAttempt(p *control.Plan) attempt {
@@ -41,13 +41,14 @@ func (a attempt) restarts(old attempt) bool {
 		return true
 	}
 
-	// A container that a user starts by hand looks like a restart too, so only what a kill has left is removed.
+	// A container that a user starts by hand looks like a restart too, so only what a kill or an interruption has
+	// left is removed. The instructions for a salvage run warn of that.
 	isSameJob := a.CommandLine == old.CommandLine && a.Hostname == old.Hostname && a.Boot == old.Boot
 	return isSameJob && a.InitStart != old.InitStart && !old.IsKept
 }
 
-// SaveAttempt lets a later attempt of the job recognize the directory. isKept says that the job is ending, and leaves
-// its data to be salvaged.
+// SaveAttempt lets a later attempt of the job recognize the directory. isKept says that the job is ending for good,
+// and leaves its data to be salvaged.
 func (d *Dir) SaveAttempt(isKept bool) error {
 	a := describeAttempt(&d.Plan)
 	a.IsKept = isKept
