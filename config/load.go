@@ -220,12 +220,16 @@ func recordPosition(lines map[string]int, doc []byte, section []string, e *unsta
 	return path
 }
 
-// platformEnvVar matches the variables that Kubernetes injects for a Service whose name begins with benchfs, such as
+// platformEnvVar matches the variables that Kubernetes injects for a Service, such as
 // BENCHFS_METRICS_STORE_SERVICE_HOST and BENCHFS_NODE_PORT_80_TCP_ADDR. It also matches those with which 'benchfs run'
 // numbers its commands. It is applied to NAME=VALUE, since a misspelled setting can end in PORT too.
 var platformEnvVar = regexp.MustCompile(
 	`^\w*(_SERVICE_HOST=|_SERVICE_PORT[_=]|_PORT=(tcp|udp|sctp)://|_PORT_\d+_(TCP|UDP|SCTP))` +
 		`|^BENCHFS_NODE_(RANK|COUNT)=`)
+
+// IsPlatformVariable reports whether entry, a NAME=VALUE, was set by the platform and not by the user, as Kubernetes
+// does for each Service.
+func IsPlatformVariable(entry string) bool { return platformEnvVar.MatchString(entry) }
 
 func (c *Config) readEnv(env []string) []configError {
 	var problems []configError

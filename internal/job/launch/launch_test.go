@@ -44,6 +44,20 @@ func TestPlanCarriesSettings(t *testing.T) {
 	treetest.WantError(t, err, "BENCHFS_NODE_DATA_DIR cannot be applied")
 }
 
+func TestNewServiceDoesNotMakeAnotherJob(t *testing.T) {
+	before := hashCommandLine()
+	t.Setenv("WEB_SERVICE_HOST", "10.0.0.9")
+	t.Setenv("WEB_PORT", "tcp://10.0.0.9:80")
+	t.Setenv("WEB_PORT_80_TCP_ADDR", "10.0.0.9")
+	if hashCommandLine() != before {
+		t.Error("a Service has changed the hash")
+	}
+	t.Setenv("LEARNING_RATE", "0.1")
+	if hashCommandLine() == before {
+		t.Error("a parameter has not changed the hash")
+	}
+}
+
 func TestOnlySecondInterruptAbortsStageOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, abort := context.WithCancel(t.Context())

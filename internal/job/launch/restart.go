@@ -12,6 +12,7 @@ import (
 	"strconv"
 	"syscall"
 
+	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/job/launch/control"
 	"github.com/benchfs/benchfs/internal/job/launch/process"
 )
@@ -63,10 +64,13 @@ func (j *Job) WithRestarts(ctx context.Context, run func() int) (status int, _ e
 }
 
 // hashCommandLine returns [control.Plan].CommandLine. It covers the environment too: the jobs of a parameter sweep may
-// differ in only one variable, and must not remove each other's scratch data.
+// differ in only one variable, and must not remove each other's scratch data. But Kubernetes gives a restarted
+// container the variables of the Services that exist by then, so those must not count.
 func hashCommandLine() string {
 	cwd, _ := os.Getwd() // a job can run in a directory that has been removed
-	env := slices.DeleteFunc(os.Environ(), func(entry string) bool { return isIn(instanceEnv, entry) })
+	env := slices.DeleteFunc(os.Environ(), func(entry string) bool {
+		return isIn(instanceEnv, entry) || config.IsPlatformVariable(entry)
+	})
 	slices.Sort(env)
 	return fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%q %q %q", cwd, os.Args, env)))
 }
