@@ -30,7 +30,13 @@ func main() {
 		return
 	}
 	heap.TuneGC()
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+
+	// A script starts background commands with SIGINT ignored. After a handler, a job's command would not inherit that.
+	stopSignals := []os.Signal{syscall.SIGTERM}
+	if !signal.Ignored(os.Interrupt) {
+		stopSignals = append(stopSignals, os.Interrupt)
+	}
+	ctx, stop := signal.NotifyContext(context.Background(), stopSignals...)
 	context.AfterFunc(ctx, stop) // a second signal terminates the process
 	os.Exit(cli.Run(ctx, os.Args))
 }

@@ -192,6 +192,12 @@ func TestRunForwardsNotices(t *testing.T) {
 		test "$got"; done'`)
 }
 
+// A script starts its background commands like this.
+func TestRunKeepsSIGINTIgnored(t *testing.T) {
+	j := newLocalJob(t)
+	j.run(0, `env --ignore-signal=INT benchfs run -- sh -ec 'kill -INT `+runPID+` $PPID $$; sleep 0.2'`)
+}
+
 // A line that is written for several nodes must also work on one.
 func TestRunRestartsOnOneNode(t *testing.T) {
 	j := newLocalJob(t)

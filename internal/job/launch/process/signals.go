@@ -3,6 +3,7 @@ package process
 import (
 	"os"
 	"os/signal"
+	"slices"
 	"syscall"
 )
 
@@ -34,13 +35,11 @@ func CatchSignals(c chan<- os.Signal) {
 	}
 }
 
-// ListStopSignals returns the signals that end a job. Under nohup that excludes SIGHUP, for which a handler would also
-// undo nohup in the command.
+// ListStopSignals returns the signals that end a job. That excludes SIGHUP under nohup, and SIGINT after a script's
+// '&'. They are ignored there, and a handler would undo that in the command too. Go's runtime does not reveal whether
+// any other signal was ignored when the process started.
 func ListStopSignals() []os.Signal {
-	if signal.Ignored(syscall.SIGHUP) {
-		return []os.Signal{syscall.SIGINT, syscall.SIGTERM}
-	}
-	return []os.Signal{syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP}
+	return append(slices.DeleteFunc([]os.Signal{syscall.SIGINT, syscall.SIGHUP}, signal.Ignored), syscall.SIGTERM)
 }
 
 // IsStopSignal reports whether a forwarded signal asks the job to end.
