@@ -10,6 +10,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/metrics"
+	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/node/cluster"
@@ -44,7 +45,7 @@ type leader struct {
 	snapshotMetrics *snapshotMetrics
 	capMetrics      capMetrics
 	stubEvents      *metrics.CounterVec
-	reports         *reportTable
+	admitReport     zones.ReportFilter
 
 	announcements sync.WaitGroup // calls of Config.AnnounceExpiry
 }
@@ -64,7 +65,7 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 		snapshotMetrics: s.snapshots,
 		capMetrics:      s.caps,
 		stubEvents:      s.stubs,
-		reports:         s.reports,
+		admitReport:     s.reports,
 	}
 	l.gc = &garbageCollector{
 		cfg: s.cfg, term: term, sessions: l.sessions, caps: l.caps, due: make(chan struct{}, 1),

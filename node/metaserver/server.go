@@ -52,7 +52,7 @@ type Server struct {
 	snapshots *snapshotMetrics
 	caps      capMetrics
 	stubs     *metrics.CounterVec
-	reports   *reportTable // outlasts a term, like the zones that it guards
+	reports   zones.ReportFilter // outlasts a term, like the zones that it guards
 	leader    *metadata.PerTerm[leader]
 	resolve   handler[wire.LookupRequest, wire.LookupReply] // bypasses the lookup cache
 }
@@ -63,7 +63,7 @@ func New(cfg Config) *Server {
 	s := &Server{cfg: cfg, limits: &limits{zones: cfg.Zones}, data: &fileData{meta: cfg.Meta, rpc: cfg.RPC}}
 	s.snapshots = newSnapshotMetrics(cfg.Registerer)
 	s.stubs = newStubCounter(cfg.Registerer)
-	s.reports = newReportTable()
+	s.reports = zones.NewReportFilter()
 	s.SetLimits(nil)
 	s.leader = metadata.NewPerTerm(cfg.Meta, s.newLeader)
 	s.caps = s.registerCapMetrics()

@@ -3,10 +3,7 @@ package metaserver
 import (
 	"context"
 	"slices"
-	"sync"
 	"time"
-
-	"github.com/hashicorp/golang-lru/v2/simplelru"
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -17,38 +14,11 @@ import (
 // clientCaches lists the cache zones that clients may report.
 var clientCaches = []string{"client data", "client locations", "mount data", "mount metadata"}
 
-// maxReporters bounds a [reportTable] to about 7 MB. With fewer entries than active clients, a client could be evicted
-// before its retry arrives.
-const maxReporters = 1 << 16
-
-// reportTable holds the number of each client's last usage report. A client need not have a session, so nothing
-// announces its end, and the least recently active one is evicted instead.
-type reportTable struct {
-	mu   sync.Mutex
-	last *simplelru.LRU[uint64, uint64]
-}
-
-func newReportTable() *reportTable {
-	last, _ := simplelru.NewLRU[uint64, uint64](maxReporters, nil) // fails only if the size is not positive
-	return &reportTable{last: last}
-}
-
-// admit reports whether r has yet to be counted, and assumes that the caller then counts it.
-func (t *reportTable) admit(r *wire.UsageReport) bool {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if last, _ := t.last.Get(r.Client); r.Seq <= last {
-		return false
-	}
-	t.last.Add(r.Client, r.Seq)
-	return true
-}
-
 // recordUsage adds the usage in a keep-alive to the zones and returns the client's new limits.
 func (l *leader) recordUsage(ctx context.Context, r *wire.KeepAliveRequest) []wire.Limit {
 	// A client sends a report again if our reply is lost. It still needs its limits then, so the counters are checked
 	// as usual, but are not added to the zones.
-	isNew := l.reports.admit(&r.Report)
+	isNew := l.admitReport(r.Report.Client, r.Report.Seq)
 	merge := func(z *zones.Zone, counters []uint64) bool {
 		if !isNew {
 			return new(zones.Counters).Merge(counters)
