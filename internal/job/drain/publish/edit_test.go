@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -110,6 +111,33 @@ func testUndoConflicts(t *testing.T, k kind) {
 		_, err = Undo(j.ctx, s.location, undone.Reverse)
 		must(t, err)
 		s.expectFiles("a=3 a~=A gone~=G new=4 new~=N")
+	}
+}
+
+func TestUndoRemovesConflictDirectories(t *testing.T) { testUndoConflictDirectories(t, local) }
+
+// The job removes two directories in which the owner has edited files, so both get conflict names.
+func testUndoConflictDirectories(t *testing.T, k kind) {
+	s := newSite(t, k)
+	j := s.drain("job")
+	j.publish(parseModel("a=1 d/sub/f=2 e/f=3"), "")
+	must(t, s.write("d/sub/f", "F", false), s.write("e/f", "G", false), s.write("e/mine", "M", false))
+	j.publish(parseModel("a=4"), "set")
+	conflicting := s.read().listPaths()
+
+	undone, err := Undo(j.ctx, s.location, "set")
+	must(t, err)
+	s.expectFiles(".e~/mine=M a=1 d/sub/f=F e/f=G")
+	for _, name := range s.read().listPaths() {
+		if strings.HasPrefix(name, ".d.") {
+			t.Errorf("the empty directory %s is left", name)
+		}
+	}
+
+	_, err = Undo(j.ctx, s.location, undone.Reverse)
+	must(t, err)
+	if got := s.read().listPaths(); !slices.Equal(got, conflicting) {
+		t.Errorf("after the reversal, the destination has %q, want %q", got, conflicting)
 	}
 }
 

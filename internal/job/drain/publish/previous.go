@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"path"
 	"slices"
+	"strings"
 
 	"github.com/cespare/xxhash/v2"
 
@@ -404,10 +405,21 @@ func (t *txn) noteNewVersions(ctx context.Context) error {
 			}
 			if saved.hasVersion(f.Version) {
 				s.addFile(&oldFile{Entry: manifest.Entry{Path: c.SavedAs}, Now: saved.version})
+				s.addConflictDirs(c.SavedAs, t.conflicts)
 			}
 		}
 	}
 	return t.saveSet(ctx, s)
+}
+
+// addConflictDirs makes an undo remove the directories above the conflict name of a file, if they have got conflict
+// names themselves and are then empty. The undo puts the file back into a new directory of the original name.
+func (s *set) addConflictDirs(savedAs string, conflicts []Conflict) {
+	for _, c := range conflicts {
+		for dir := path.Dir(savedAs); c.SavedAs != "" && strings.HasPrefix(dir+"/", c.SavedAs+"/"); dir = path.Dir(dir) {
+			s.addDir(dirStep{Path: dir})
+		}
+	}
 }
 
 func (t *txn) saveSet(ctx context.Context, s *set) error {
