@@ -2,6 +2,7 @@ package kcache
 
 import (
 	"hash/maphash"
+	"strings"
 	"sync"
 	"syscall"
 	"time"
@@ -61,6 +62,7 @@ type Dentries struct {
 	suspendedUntil    instant                   // see suspensionTime
 	queues            map[uint64][]invalidation // by directory, while notify runs
 	wakeUps           wakeUps
+	loans             uint64 // how many have been recorded
 }
 
 type invalidation struct {
@@ -71,6 +73,7 @@ type invalidation struct {
 type dentry struct {
 	expiry instant // without slack
 	isDir  bool
+	serial uint64 // of its latest loan
 	tid    uint32 // with lastRemoval, the thread that removes it
 }
 
@@ -135,8 +138,9 @@ func (d *Dentries) Lend(
 
 // extendLocked records a loan. It never shortens one, since concurrent responses can be applied in any order.
 func (d *Dentries) extendLocked(dir uint64, name string, loan dentry) {
+	d.loans++
 	for _, key := range [...]uint64{d.key(dir, name), d.key(dir, anyName)} {
-		d.current[key] = dentry{expiry: max(d.findLocked(key).expiry, loan.expiry), isDir: loan.isDir}
+		d.current[key] = dentry{expiry: max(d.findLocked(key).expiry, loan.expiry), isDir: loan.isDir, serial: d.loans}
 	}
 }
 
@@ -156,13 +160,13 @@ func (d *Dentries) Invalidate(dir uint64, name string) {
 	if !d.IsCached(dir, name) {
 		return
 	}
+	loan := d.find(d.key(dir, name)) // before the notification erases it
 	dropped := make(chan struct{})
 	d.Drop(dir, name, func() { close(dropped) })
 
 	// Even an expired dentry gets a moment for its notification, in case that its timeout has started very late. In a
 	// directory that is known to be locked, that would only delay each of many names in turn.
 	now := d.conn.now()
-	loan := d.find(d.key(dir, name))
 	contention := d.contentionKey(dir, loan.isDir)
 	left := min(loan.expiry-now, dentryTimeout)
 	if d.find(contention).expiry < now {
@@ -230,10 +234,20 @@ func (d *Dentries) notify(dir uint64) {
 	for len(d.queues[dir]) > 0 {
 		next := d.queues[dir][0]
 		d.queues[dir] = d.queues[dir][1:]
+		key := d.key(dir, next.name)
+		loan := d.findLocked(key)
 		d.mu.Unlock()
 		d.conn.Notifier.EntryNotify(dir, next.name)
 		next.done()
 		d.mu.Lock()
+
+		// The loan has ended, unless a newer one has been added. If its record stayed, another host's creation of the
+		// name would cause a needless notification. That can be late and hit the new dentry, and getcwd would then
+		// fail in a directory that exists. The records of the directory's own state are not dentries, and stay.
+		isLoan := loan.serial != 0 && !strings.HasPrefix(next.name, "/")
+		if isLoan && d.findLocked(key) == loan {
+			d.current[key] = dentry{}
+		}
 	}
 	delete(d.queues, dir)
 }

@@ -19,6 +19,28 @@ func TestInvalidateDentry(t *testing.T) {
 	})
 }
 
+// A second notification could arrive late, and drop the dentry of a new directory of that name.
+func TestDroppedDentryIsNotInvalidatedAgain(t *testing.T) {
+	withFile(t, "", func(t *testing.T, f *fixture) {
+		d := f.conn.NewDentries()
+		d.Lend(Request{}, 2, "a", true, lease, 0)
+		d.Invalidate(2, "a")
+		synctest.Wait()
+		d.Invalidate(2, "a")
+		f.expectEvents("invalidations", "drop a")
+
+		// The kernel may apply a response after a notification that was waiting for the directory's lock.
+		d.Lend(Request{}, 2, "a", true, lease, 0)
+		f.kernel.dirLock = make(chan struct{})
+		d.Drop(2, "a", func() {})
+		synctest.Wait()
+		d.Lend(Request{}, 2, "a", true, lease, 0)
+		close(f.kernel.dirLock)
+		synctest.Wait()
+		expect(t, "a name that was lent meanwhile is cached", d.IsCached(2, "a"), true)
+	})
+}
+
 // The holder of the lock may be waiting for a mount whose own request waits for this invalidation.
 func TestInvalidationInLockedDirectoryAwaitsTimeout(t *testing.T) {
 	withFile(t, "", func(t *testing.T, f *fixture) {
