@@ -416,7 +416,10 @@ func (t *txn) noteNewVersions(ctx context.Context) error {
 // names themselves and are then empty. The undo puts the file back into a new directory of the original name.
 func (s *set) addConflictDirs(savedAs string, conflicts []Conflict) {
 	for _, c := range conflicts {
-		for dir := path.Dir(savedAs); c.SavedAs != "" && strings.HasPrefix(dir+"/", c.SavedAs+"/"); dir = path.Dir(dir) {
+		if c.SavedAs == "" {
+			continue
+		}
+		for dir := path.Dir(savedAs); strings.HasPrefix(dir+"/", c.SavedAs+"/"); dir = path.Dir(dir) {
 			s.addDir(dirStep{Path: dir})
 		}
 	}
