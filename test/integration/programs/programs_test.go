@@ -132,6 +132,8 @@ mkdir -p a/b/c empty; ln -s ../README a/link; ln README a/hard
 for i in $(seq 60); do seq $((i * i)) > a/b/$i; done
 head -c 3000000 /dev/zero | tr '\0' x > a/big
 chmod 600 a/b/1; chmod 755 a/b/2; touch -d '2001-02-03 04:05:06.789' a/b/3
+# rsync compares whole seconds, so a program that changes its copy of README at once might otherwise keep the time.
+touch -d '2002-03-04 05:06:07' README
 cd ../repo; git init -q .; cp -a ../tree/. .
 git add README && git commit -qm first && git add . && git commit -qm second && rm a/b/1 && git commit -qam third
 `
