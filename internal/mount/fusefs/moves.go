@@ -1,6 +1,7 @@
 package fusefs
 
 import (
+	"slices"
 	"syscall"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -23,15 +24,24 @@ import (
 // dentryMove is an attempt to make the kernel move a directory's dentry to another parent.
 type dentryMove struct {
 	to        names.Dentry
-	lookup    kcache.Request // the latest that has returned the node under that name
-	confirmed bool           // its thread has gone on to use the node
+	lookup    kcache.Request   // the latest that has returned the node under that name
+	earlier   []kcache.Request // other lookups that did so shortly before; the slice is never modified
+	confirmed bool             // the thread of lookup has gone on to use the node
+}
+
+// join returns the move after a further lookup, whose thread makes an attempt of its own.
+func (m *dentryMove) join(lookup kcache.Request) *dentryMove {
+	earlier := append(slices.Clone(m.earlier), m.lookup)
+	earlier = slices.DeleteFunc(earlier, func(r kcache.Request) bool { return !lookup.IsSoonAfter(r) })
+	return &dentryMove{to: m.to, lookup: lookup, earlier: earlier}
 }
 
 // hasFailed reports whether a lookup r of the new name may be the kernel's retry.
 func (m *dentryMove) hasFailed(r kcache.Request, isRetrying bool) bool {
 	// A confirmation can be false: a retry also uses the node if its path starts in that directory. We recognize such a
 	// retry because the same thread looks up the name again, which would still be cached after a successful move.
-	return isRetrying && !m.confirmed || r.Repeats(m.lookup)
+	// One thread's false confirmation would mislead us about all attempts, so the threads of earlier ones count too.
+	return isRetrying && !m.confirmed || r.Repeats(m.lookup) || slices.ContainsFunc(m.earlier, r.Repeats)
 }
 
 // followMove gives the existing node of the directory ino the name under which the lookup r has found it, if that is
@@ -63,6 +73,8 @@ func (t *inodeTable) followMove(r kcache.Request, found names.Dentry, ino posix.
 		return true
 	case isMoving && !isSettled:
 		// The attempt of another thread is still open, and this one may fail as well.
+		n.move.Store(move.join(t.conn.Begin(r.Thread())))
+		return true
 	case len(nodes) > 1, old.name == found, old.dropped == nil, !periodic.IsClosed(old.dropped):
 		// Programs may be using a newer node, or nothing has moved, or a rename may still hold the former name.
 		return false
@@ -74,9 +86,9 @@ func (t *inodeTable) followMove(r kcache.Request, found names.Dentry, ino posix.
 		return false
 	default:
 		rename(found)
+		n.move.Store(&dentryMove{to: found, lookup: t.conn.Begin(r.Thread())})
+		return true
 	}
-	n.move.Store(&dentryMove{to: found, lookup: t.conn.Begin(r.Thread())})
-	return true
 }
 
 // mayContainLocked reports whether the kernel may have dir below n, in which case a move there would fail with ELOOP.
@@ -100,5 +112,7 @@ func (n *inode) confirmMove(tid uint32) bool {
 	if move == nil || move.confirmed || move.lookup.Thread() != tid {
 		return false
 	}
-	return n.move.CompareAndSwap(move, &dentryMove{to: move.to, lookup: move.lookup, confirmed: true})
+	confirmed := *move
+	confirmed.confirmed = true
+	return n.move.CompareAndSwap(move, &confirmed)
 }

@@ -90,11 +90,15 @@ func (c *Conn) WithStallTimeout(ctx context.Context, timeout time.Duration, caus
 // Thread returns the ID of the calling thread.
 func (r Request) Thread() uint32 { return r.tid }
 
-// Repeats reports whether r comes from the same thread as an earlier response, before a dentry that was lent with that
-// response would have expired.
-func (r Request) Repeats(response Request) bool {
+// IsSoonAfter reports whether r began before a dentry that was lent with an earlier response would have expired.
+func (r Request) IsSoonAfter(response Request) bool {
 	// The kernel counts timeouts in jiffies of up to 10 ms.
-	return r.tid == response.tid && r.began-response.began < dentryTimeout-10*time.Millisecond
+	return r.began-response.began < dentryTimeout-10*time.Millisecond
+}
+
+// Repeats reports whether r comes from the same thread as an earlier response, and soon after it.
+func (r Request) Repeats(response Request) bool {
+	return r.tid == response.tid && r.IsSoonAfter(response)
 }
 
 // await sends a notification that may block in the kernel. If ctx ends first, it returns the cause, and
