@@ -27,6 +27,16 @@ func TestChecker(t *testing.T) {
 			at(14, 15, 0, rename("c", "b/c", 0), result{Errno: unix.EINVAL}),
 		}
 	}
+	renameIntoRemovedDir := func(remover int, source string) []*event {
+		moveHere := call{Op: opRename, Path: path{fromTop, source}, NewPath: path{fromCwd, "b"}}
+		return []*event{
+			at(10, 11, 0, on(opMkdir, "b"), ok),
+			at(12, 13, 0, on(opMkdir, "c/a"), ok),
+			at(14, 15, 0, on(opChdir, "c/a"), ok),
+			at(16, 17, remover, on(opRmdir, "c/a"), ok),
+			at(18, 19, 0, moveHere, result{Errno: unix.EINVAL}),
+		}
+	}
 	const never, always, onFUSE = 0, 1, 2
 
 	// Each history starts with a file a, which process 0 has open, and a directory c.
@@ -93,6 +103,9 @@ func TestChecker(t *testing.T) {
 		}},
 		{"refusal after another mount's move", onFUSE, renameIntoFormerChild(1)},
 		{"refusal after the same mount's move", never, renameIntoFormerChild(mountCount)},
+		{"EINVAL for a child that another mount has removed", onFUSE, renameIntoRemovedDir(1, "c")},
+		{"EINVAL for a child that the same mount has removed", never, renameIntoRemovedDir(mountCount, "c")},
+		{"EINVAL for a removed directory that was no child", never, renameIntoRemovedDir(1, "b")},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			setup := []*event{at(1, 2, 0, createFile, ok), at(3, 4, 0, on(opMkdir, "c"), ok)}

@@ -14,6 +14,7 @@ const (
 	separateLookups exception = "rename refused from two separate lookups"
 	oldAncestry     exception = "rename refused from an outdated ancestry"
 	otherLinkError  exception = "EPERM for ENOENT where both apply"
+	otherMoveError  exception = "EINVAL for ENOENT where both apply"
 	oldPath         exception = "outdated .. or getcwd"
 	staleCreate     exception = "ESTALE for EEXIST on a moved directory"
 )
@@ -116,6 +117,16 @@ func (s *state) refuseRename(e *event, c cursor) exception {
 		errno == unix.EINVAL && flags == unix.RENAME_EXCHANGE && seemsToContain(target, c.source),
 		errno == unix.ENOTEMPTY && flags == 0 && seemsToContain(target, c.source):
 		return oldAncestry
+	case errno == unix.EINVAL && flags != unix.RENAME_EXCHANGE && s.isRemovedBelow(c.at, source, e.mount):
+		return otherMoveError
 	}
 	return ""
+}
+
+// isRemovedBelow reports whether another mount has removed dir from the tree below ancestor. To rename the ancestor
+// into dir is then wrong for two reasons. do_renameat2 finds the loop in its dentries and sends no request, and only
+// the file system knows of the removal.
+func (s *state) isRemovedBelow(dir, ancestor inodeID, mount int) bool {
+	ancestors, _ := s.listAncestors(dir, mount)
+	return s.isRemoved(dir) && s.inodes[dir].removedBy != mount && slices.Contains(ancestors, ancestor)
 }
