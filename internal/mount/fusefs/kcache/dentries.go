@@ -66,8 +66,9 @@ type Dentries struct {
 }
 
 type invalidation struct {
-	name string
-	done func()
+	name       string
+	done       func()
+	onlyIfLent bool // its sole purpose is to end a loan, which an earlier notification may have done
 }
 
 type dentry struct {
@@ -76,6 +77,8 @@ type dentry struct {
 	serial uint64 // of its latest loan
 	tid    uint32 // with lastRemoval, the thread that removes it
 }
+
+func (e dentry) isUsableAt(now instant) bool { return now < e.expiry+expirySlack }
 
 // NewDentries returns an empty set of dentries.
 func (c *Conn) NewDentries() *Dentries {
@@ -146,7 +149,7 @@ func (d *Dentries) extendLocked(dir uint64, name string, loan dentry) {
 
 // IsCached reports whether the kernel may still use a dentry without a lookup.
 func (d *Dentries) IsCached(dir uint64, name string) bool {
-	return d.conn.now() < d.find(d.key(dir, name)).expiry+expirySlack
+	return d.find(d.key(dir, name)).isUsableAt(d.conn.now())
 }
 
 // Invalidate returns once the kernel no longer uses a dentry without a lookup, unless the user has configured a longer
@@ -157,12 +160,13 @@ func (d *Dentries) IsCached(dir uint64, name string) bool {
 // that lock. Acknowledging the recall early would let programs here use a name that is gone. So the dentry's timeout
 // ends the cycle.
 func (d *Dentries) Invalidate(dir uint64, name string) {
-	if !d.IsCached(dir, name) {
+	// The record is read only once, because any notification can erase it.
+	loan := d.find(d.key(dir, name))
+	if !loan.isUsableAt(d.conn.now()) {
 		return
 	}
-	loan := d.find(d.key(dir, name)) // before the notification erases it
 	dropped := make(chan struct{})
-	d.Drop(dir, name, func() { close(dropped) })
+	d.enqueue(dir, invalidation{name: name, done: func() { close(dropped) }, onlyIfLent: true})
 
 	// Even an expired dentry gets a moment for its notification, in case that its timeout has started very late. In a
 	// directory that is known to be locked, that would only delay each of many names in turn.
@@ -218,10 +222,14 @@ func (d *Dentries) Drop(dir uint64, name string, done func()) {
 	if name == "" {
 		name = anyName
 	}
+	d.enqueue(dir, invalidation{name: name, done: done})
+}
+
+func (d *Dentries) enqueue(dir uint64, next invalidation) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	queue, running := d.queues[dir]
-	d.queues[dir] = append(queue, invalidation{name, done})
+	d.queues[dir] = append(queue, next)
 	if !running {
 		go d.notify(dir) // ends on unmount at the latest
 	}
@@ -236,18 +244,24 @@ func (d *Dentries) notify(dir uint64) {
 		d.queues[dir] = d.queues[dir][1:]
 		key := d.key(dir, next.name)
 		loan := d.findLocked(key)
-		d.mu.Unlock()
-		d.conn.Notifier.EntryNotify(dir, next.name)
-		next.done()
-		d.mu.Lock()
+		isLoan := loan.serial != 0 && !strings.HasPrefix(next.name, "/")
+		if isLoan || !next.onlyIfLent {
+			d.mu.Unlock()
+			d.conn.Notifier.EntryNotify(dir, next.name)
+			d.mu.Lock()
+		}
 
 		// The loan has ended, unless a newer one has been added. If its record stayed, another host's creation of the
 		// name would cause a needless notification. That can be late and hit the new dentry, and getcwd would then
 		// fail in a directory that exists. The records of the directory's own state are not dentries, and stay.
-		isLoan := loan.serial != 0 && !strings.HasPrefix(next.name, "/")
 		if isLoan && d.findLocked(key) == loan {
 			d.current[key] = dentry{}
 		}
+
+		// The callback takes other locks.
+		d.mu.Unlock()
+		next.done()
+		d.mu.Lock()
 	}
 	delete(d.queues, dir)
 }

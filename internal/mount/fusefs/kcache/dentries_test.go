@@ -41,6 +41,20 @@ func TestDroppedDentryIsNotInvalidatedAgain(t *testing.T) {
 	})
 }
 
+// The recall of a directory's name queues two notifications, which both wait if its parent is locked.
+func TestQueuedInvalidationEndsWithItsLoan(t *testing.T) {
+	withFile(t, "", func(t *testing.T, f *fixture) {
+		d := f.conn.NewDentries()
+		d.Lend(Request{}, 2, "a", true, lease, 0)
+		f.kernel.dirLock = make(chan struct{})
+		d.Drop(2, "a", func() {})
+		d.Invalidate(2, "a")
+		close(f.kernel.dirLock)
+		synctest.Wait()
+		f.expectEvents("invalidations", "wait 200ms, drop a")
+	})
+}
+
 // The holder of the lock may be waiting for a mount whose own request waits for this invalidation.
 func TestInvalidationInLockedDirectoryAwaitsTimeout(t *testing.T) {
 	withFile(t, "", func(t *testing.T, f *fixture) {
