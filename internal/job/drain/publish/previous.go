@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"path"
 	"slices"
-	"strings"
 
 	"github.com/cespare/xxhash/v2"
 
@@ -396,6 +395,11 @@ func (t *txn) noteNewVersions(ctx context.Context) error {
 		}
 	}
 
+	conflictNames := map[string]bool{}
+	for _, c := range t.conflicts {
+		conflictNames[c.SavedAs] = true
+	}
+
 	// If an undo gives an edited file its own name back, the conflict name can go.
 	for _, c := range t.conflicts {
 		if f := s.Files[c.Path]; f != nil && c.SavedAs != "" && f.Copy.Path != "" {
@@ -405,7 +409,7 @@ func (t *txn) noteNewVersions(ctx context.Context) error {
 			}
 			if saved.hasVersion(f.Version) {
 				s.addFile(&oldFile{Entry: manifest.Entry{Path: c.SavedAs}, Now: saved.version})
-				s.addConflictDirs(c.SavedAs, t.conflicts)
+				s.addConflictDirs(c.SavedAs, conflictNames)
 			}
 		}
 	}
@@ -414,14 +418,18 @@ func (t *txn) noteNewVersions(ctx context.Context) error {
 
 // addConflictDirs makes an undo remove the directories above the conflict name of a file, if they have got conflict
 // names themselves and are then empty. The undo puts the file back into a new directory of the original name.
-func (s *set) addConflictDirs(savedAs string, conflicts []Conflict) {
-	for _, c := range conflicts {
-		if c.SavedAs == "" {
+func (s *set) addConflictDirs(savedAs string, conflictNames map[string]bool) {
+	// A directory counts only once we have found a conflict name at or above it.
+	var pending []string
+	for dir := path.Dir(savedAs); dir != "."; dir = path.Dir(dir) {
+		pending = append(pending, dir)
+		if !conflictNames[dir] {
 			continue
 		}
-		for dir := path.Dir(savedAs); strings.HasPrefix(dir+"/", c.SavedAs+"/"); dir = path.Dir(dir) {
-			s.addDir(dirStep{Path: dir})
+		for _, name := range pending {
+			s.addDir(dirStep{Path: name})
 		}
+		pending = nil
 	}
 }
 
