@@ -27,14 +27,16 @@ func TestChecker(t *testing.T) {
 			at(14, 15, 0, rename("c", "b/c", 0), result{Errno: unix.EINVAL}),
 		}
 	}
+	moveHere := func(source string) call {
+		return call{Op: opRename, Path: path{fromTop, source}, NewPath: path{fromCwd, "b"}}
+	}
 	renameIntoRemovedDir := func(remover int, source string) []*event {
-		moveHere := call{Op: opRename, Path: path{fromTop, source}, NewPath: path{fromCwd, "b"}}
 		return []*event{
 			at(10, 11, 0, on(opMkdir, "b"), ok),
 			at(12, 13, 0, on(opMkdir, "c/a"), ok),
 			at(14, 15, 0, on(opChdir, "c/a"), ok),
 			at(16, 17, remover, on(opRmdir, "c/a"), ok),
-			at(18, 19, 0, moveHere, result{Errno: unix.EINVAL}),
+			at(18, 19, 0, moveHere(source), result{Errno: unix.EINVAL}),
 		}
 	}
 	const never, always, onFUSE = 0, 1, 2
@@ -106,6 +108,13 @@ func TestChecker(t *testing.T) {
 		{"EINVAL for a child that another mount has removed", onFUSE, renameIntoRemovedDir(1, "c")},
 		{"EINVAL for a child that the same mount has removed", never, renameIntoRemovedDir(mountCount, "c")},
 		{"EINVAL for a removed directory that was no child", never, renameIntoRemovedDir(1, "b")},
+		{"EINVAL for a removed directory that this mount had moved away", never, []*event{
+			at(10, 11, 0, on(opMkdir, "c/a"), ok),
+			at(12, 13, 0, rename("c/a", "b", 0), ok),
+			at(14, 15, 0, on(opChdir, "b"), ok),
+			at(16, 17, 1, on(opRmdir, "b"), ok),
+			at(18, 19, 0, moveHere("c"), result{Errno: unix.EINVAL}),
+		}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			setup := []*event{at(1, 2, 0, createFile, ok), at(3, 4, 0, on(opMkdir, "c"), ok)}

@@ -124,9 +124,8 @@ func (s *state) refuseRename(e *event, c cursor) exception {
 }
 
 // isRemovedBelow reports whether another mount has removed dir from the tree below ancestor. To rename the ancestor
-// into dir is then wrong for two reasons. do_renameat2 finds the loop in its dentries and sends no request, and only
-// the file system knows of the removal.
+// into dir is then wrong for two reasons. do_renameat2 finds the loop in its dentries and does not send the rename,
+// and only the file system knows of the removal.
 func (s *state) isRemovedBelow(dir, ancestor inodeID, mount int) bool {
-	ancestors, _ := s.listAncestors(dir, mount)
-	return s.isRemoved(dir) && s.inodes[dir].removedBy != mount && slices.Contains(ancestors, ancestor)
+	return s.isRemoved(dir) && s.inodes[dir].removedBy != mount && s.contains(ancestor, dir)
 }
