@@ -66,6 +66,18 @@ func TestStorageConforms(t *testing.T) {
 	}
 }
 
+// Whether sshfs caches a size depends on what else it is doing, so one attempt would prove little.
+func TestCheckAlwaysFindsStaleCache(t *testing.T) {
+	tier.Require(t, tier.Long)
+	server := storage.Find(t, "sshfs-cached").Start(t)
+	s := openStore(t, server.Clients[0])
+	for attempt := range 300 {
+		if _, err := s.Check(t.Context(), "."); !errors.Is(err, store.ErrStaleCache) {
+			t.Errorf("check %d = %v, want the stale cache", attempt, err)
+		}
+	}
+}
+
 // subject is a store with the limits that its check must report. They excuse it from nothing else.
 type subject struct {
 	store.Store

@@ -34,21 +34,26 @@ func (t *Tree) Check(_ context.Context, dir string) (limits store.Limits, _ erro
 	// The job waits for this, and each call can be a round trip to a server. So the checks run at once, each with
 	// names of its own.
 	checks := []func(name string) (store.Limits, error){
-		checkRenames, checkWrites, checkAttrs, checkSymlinks, checkFIFOs, checkHardLinks,
+		checkRenames, checkWrites, checkAttrs, checkSymlinks, checkFIFOs,
 	}
+	prefix := filetree.LocalFile{File: opened}.ProcPath() + "/file"
 	found := make([]store.Limits, len(checks))
 	errs := make([]error, len(checks))
 	var running sync.WaitGroup
 	for i, check := range checks {
-		name := fmt.Sprint(filetree.LocalFile{File: opened}.ProcPath(), "/file", i)
+		name := fmt.Sprint(prefix, i)
 		running.Go(func() { found[i], errs[i] = check(name) })
 	}
 	running.Wait()
 
+	// This check runs alone. sshfs does not cache attributes that it has fetched during a write to any file, so
+	// checkWrites could hide its cache.
+	limits, linkErr := checkHardLinks(prefix + "-linked")
+
 	for _, l := range found {
 		limits |= l
 	}
-	return limits, cmp.Or(errs...)
+	return limits, cmp.Or(append(errs, linkErr)...)
 }
 
 // describeLack explains the failure of something that publishing cannot do without. It returns nil for a nil error.
