@@ -41,7 +41,8 @@ func (m *dentryMove) hasFailed(r kcache.Request, isRetrying bool) bool {
 	// A confirmation can be false: a retry also uses the node if its path starts in that directory. We recognize such a
 	// retry because the same thread looks up the name again, which would still be cached after a successful move.
 	// One thread's false confirmation would mislead us about all attempts, so the threads of earlier ones count too.
-	// While names are not cached, a thread also repeats a lookup after a success, and the directory gets a needless node.
+	// While names are not cached, a thread also repeats a lookup after a success, and the directory gets a needless
+	// node.
 	return isRetrying && !m.confirmed || r.Repeats(m.lookup) || slices.ContainsFunc(m.earlier, r.Repeats)
 }
 

@@ -25,7 +25,8 @@ func newMovedDir() *movedDir {
 	table := newInodeTable(kcache.NewConn(zap.NewNop()))
 	table.root = posix.RootIno
 	r := table.conn.Begin(0)
-	parent, _ := table.bind(r, names.Dentry{Dir: rootID, Name: "parent"}, &posix.Attr{Ino: 10, Mode: syscall.S_IFDIR}, 0)
+	parentAttr := &posix.Attr{Ino: 10, Mode: syscall.S_IFDIR}
+	parent, _ := table.bind(r, names.Dentry{Dir: rootID, Name: "parent"}, parentAttr, 0)
 
 	d := &movedDir{
 		table:   table,
