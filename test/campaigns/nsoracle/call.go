@@ -161,6 +161,9 @@ type event struct {
 	mount   int // 0 for all processes in a local directory
 	phase   int
 	creates inodeID // the identity of the inode, should the call create one
+
+	// isRaced is set for a rename if another call on the same mount has meanwhile walked through its old name.
+	isRaced bool
 }
 
 // A phase starts when all calls of the previous one have returned and its pause has passed.

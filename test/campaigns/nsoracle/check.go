@@ -55,6 +55,7 @@ func check(history []*event, fuse bool) verdict {
 	c := checker{fuse: fuse, seed: maphash.MakeSeed(), visited: map[uint64]bool{}}
 	for i, e := range history {
 		e.creates = firstFreeID + inodeID(i)
+		e.isRaced = slices.ContainsFunc(history, e.isRacedBy)
 		c.events[e.process] = append(c.events[e.process], e)
 	}
 	c.linearizable = c.search(position{state: newState(), phase: -1})
@@ -140,6 +141,8 @@ func (c *checker) advance(s *state, e *event, p *progress) bool {
 	add(s.startWalk(e, e.Call.Path))
 	if c.fuse && s.hasOldPath(e) {
 		p.exception = oldPath
+	} else if c.fuse && s.hasDroppedCwd(e) {
+		p.exception = droppedCwd
 	}
 	for i := 0; i < len(p.cursors); i++ {
 		at := p.cursors[i]

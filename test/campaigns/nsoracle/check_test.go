@@ -39,6 +39,18 @@ func TestChecker(t *testing.T) {
 			at(18, 19, 0, moveHere(source), result{Errno: unix.EINVAL}),
 		}
 	}
+	getcwdAfterRename := func(beside *event, got result) []*event {
+		return []*event{
+			at(10, 11, 0, on(opChdir, "c"), ok),
+			at(12, 15, 0, call{Op: opRename, Path: path{fromTop, "c"}, NewPath: path{fromTop, "b"}}, ok),
+			beside,
+			at(18, 19, 0, call{Op: opGetcwd}, got),
+		}
+	}
+	statOldName := func(start time.Duration, process int) *event {
+		return at(start, start+1, process, on(opLstat, "c"), missing)
+	}
+	statOtherName := at(13, 14, mountCount, on(opLstat, "a"), file(7, 1))
 	const never, always, onFUSE = 0, 1, 2
 
 	// Each history starts with a file a, which process 0 has open, and a directory c.
@@ -84,6 +96,12 @@ func TestChecker(t *testing.T) {
 			at(10, 11, 1, rename("c", "b", 0), ok),
 			at(12, 13, 0, on(opMkdir, "b/a"), result{Errno: unix.ESTALE}),
 		}},
+		{"getcwd fails after a raced rename", onFUSE, getcwdAfterRename(statOldName(13, mountCount), missing)},
+		{"getcwd is outdated after a raced rename", never,
+			getcwdAfterRename(statOldName(13, mountCount), result{Text: "/t/c"})},
+		{"getcwd fails after a later walk", never, getcwdAfterRename(statOldName(16, mountCount), missing)},
+		{"getcwd fails after another mount's walk", never, getcwdAfterRename(statOldName(13, 1), missing)},
+		{"getcwd fails after a walk through another name", never, getcwdAfterRename(statOtherName, missing)},
 		{"two processes hold a lock", never, []*event{
 			at(10, 11, 1, createFile, ok),
 			at(12, 14, 0, lock, ok),

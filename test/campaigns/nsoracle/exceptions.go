@@ -1,6 +1,7 @@
 package nsoracle
 
 import (
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -16,20 +17,40 @@ const (
 	otherLinkError  exception = "EPERM for ENOENT where both apply"
 	otherMoveError  exception = "EINVAL for ENOENT where both apply"
 	oldPath         exception = "outdated .. or getcwd"
+	droppedCwd      exception = "ENOENT from getcwd after a raced rename"
 	staleCreate     exception = "ESTALE for EEXIST on a moved directory"
 )
 
 // An idSet holds inode IDs as sorted runes, which keeps an inode comparable.
 type idSet string
 
-func (s *state) recordMove(id inodeID, mount int) {
+func (s *state) recordMove(id inodeID, rename *event) {
 	if !s.isDir(id) {
 		return
 	}
 	node := s.edit(id)
-	parents := append([]rune(node.movedFrom[mount]), rune(node.parent))
+	parents := append([]rune(node.movedFrom[rename.mount]), rune(node.parent))
 	slices.Sort(parents)
-	node.movedFrom[mount] = idSet(slices.Compact(parents))
+	node.movedFrom[rename.mount] = idSet(slices.Compact(parents))
+	node.racedOn[rename.mount] = node.racedOn[rename.mount] || rename.isRaced
+}
+
+// isRacedBy reports whether e is a rename, and other has used one of the names that e takes away, at the same time and
+// on the same mount. It compares only single components, and does not follow symbolic links.
+func (e *event) isRacedBy(other *event) bool {
+	if e.Call.Op != opRename || other == e || other.mount != e.mount || other.End < e.Start || other.Start > e.End {
+		return false
+	}
+	used := strings.Split(other.Call.Path.Name+"/"+other.Call.NewPath.Name, "/")
+	uses := func(p path) bool { return slices.Contains(used, filepath.Base(p.Name)) }
+	return uses(e.Call.Path) || e.Call.Flags == unix.RENAME_EXCHANGE && uses(e.Call.NewPath)
+}
+
+// hasDroppedCwd reports whether the call is a getcwd that has failed with ENOENT after a raced rename of its directory.
+// A path walk that finds the old name gone invalidates the dentry, even if the rename has just moved that dentry.
+func (s *state) hasDroppedCwd(e *event) bool {
+	cwd := s.processes[e.process].cwd
+	return e.Call.Op == opGetcwd && e.Result.Errno == unix.ENOENT && s.inodes[cwd].racedOn[e.mount]
 }
 
 // listAncestors returns dir and all directories that the kernel of a mount may take for its ancestors. It also reports

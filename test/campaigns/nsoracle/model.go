@@ -26,6 +26,7 @@ type inode struct {
 
 	// These describe a directory's past for exceptions.go.
 	movedFrom [mountCount]idSet // the parents from which each mount has renamed it
+	racedOn   [mountCount]bool  // whether a rename of it on that mount was raced; see event.isRaced
 	removedBy int               // the mount, if links is 0
 }
 

@@ -327,8 +327,8 @@ func (s *state) rename(e *event, c cursor) outcome {
 		s.dropLink(target, e.mount)
 		target = 0
 	}
-	s.recordMove(source, e.mount)
-	s.recordMove(target, e.mount)
+	s.recordMove(source, e)
+	s.recordMove(target, e)
 	s.setEntry(c.source, c.sourceName, target)
 	s.setEntry(c.at, c.rest, source)
 	return outcome{changed: s}
