@@ -186,6 +186,11 @@ func TestQueuedCreateSurvivesFailover(t *testing.T) {
 		_, err = d.b.Cluster.FindLeader(t.Context())
 		must(t, err)
 		time.AfterFunc(500*time.Millisecond, d.Net.Heal)
+
+		// The name is looked up alone, because a lookup of the directory would recall all of its shares.
+		if d.b.fetch(d.at("a40")).Ino == 0 {
+			t.Error("a lookup has missed the queued file")
+		}
 		if _, err := d.b.createNew(d.at("a40")); !errors.Is(err, syscall.EEXIST) {
 			t.Errorf("second create returned %v, want EEXIST", err)
 		}

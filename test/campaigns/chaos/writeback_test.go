@@ -190,7 +190,7 @@ func TestBufferedWritesAtPowerLoss(t *testing.T) {
 	})
 
 	// Some readers arrive after the writer has reported, but before it has a new delegation.
-	runPowerLoss(t, "many readers", 1, func(p *powerLoss) {
+	readMany := func(p *powerLoss) {
 		enableWriteBack(p.writer)
 		p.write(unsyncedData, 100)
 		reader := p.c.Client()
@@ -211,7 +211,12 @@ func TestBufferedWritesAtPowerLoss(t *testing.T) {
 			})
 		}
 		readers.Wait()
-	})
+	}
+
+	// The order of events varies, and in about one run of 13 no reader arrives at that time.
+	for range 3 {
+		runPowerLoss(t, "many readers", 1, readMany)
+	}
 }
 
 // The program makes no further call that could return the error.

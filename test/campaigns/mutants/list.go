@@ -107,8 +107,8 @@ var mutants = []mutant{
 		"./node/chunkserver", "TestWriteDuringReadOfSnapshot",
 	},
 	{
-		"a full target takes the space of shadows, but not of held files", "node/chunkserver/server.go",
-		"s.writeReclaiming)", "s.writeChunk)",
+		"a full target takes the space of shadows, but not of held files", "node/chunkserver/held.go",
+		"if !errors.Is(err, syscall.ENOSPC) {", "if err != nil || !errors.Is(err, syscall.ENOSPC) {",
 		"./internal/volume/snapshot", "TestProgramTakesSpaceOfSnapshot",
 	},
 	{
