@@ -300,6 +300,26 @@ func (m *mount) readAll(files int) {
 	}
 }
 
+// A change waits for its revocations. The test changes the size, because a reply that shows a new name or mode has a
+// second reason to wait. TestCachesMatchModel rarely sees a revocation come late.
+func TestChangeWaitsForLateRevocation(t *testing.T) {
+	withTwoMounts(t, 1, func(t *testing.T, c *simulate.Cluster, writer, reader *mount) {
+		time.Sleep(time.Second) // until the close is committed, and the file can be cached
+		file := command.At{Dir: reader.stat(at("0")).Ino}
+		if _, ok := reader.CachedEntry(file); !ok {
+			t.Fatal("the file is not cached")
+		}
+
+		c.Net.Cut(c.Nodes[0].Name, reader.name)
+		defer c.Net.Heal()
+		time.AfterFunc(time.Second, c.Net.Heal)
+		writer.appendTo(at("0"), 1)
+		if size := reader.fetch(file).Size; size != 2 {
+			t.Errorf("the reader sees %d bytes, want 2", size)
+		}
+	})
+}
+
 func TestCacheOutlastsIdleTime(t *testing.T) {
 	const files = 500
 	withTwoMounts(t, files, func(t *testing.T, _ *simulate.Cluster, writer, reader *mount) {

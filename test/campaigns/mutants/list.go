@@ -468,7 +468,7 @@ var mutants = []mutant{
 	{
 		"a metadata change does not wait for revocations", "node/metaserver/stream.go",
 		"l.awaitAll(ctx, outstanding)", "l.awaitAll(ctx, nil)",
-		"./internal/volume", "TestCachesMatchModel",
+		"./internal/volume", "TestChangeWaitsForLateRevocation",
 	},
 	{
 		"the directory is not synced after an atomic file write", "internal/base/vfs/vfs.go",
