@@ -97,8 +97,10 @@ func TestChecker(t *testing.T) {
 			at(12, 13, 0, on(opMkdir, "b/a"), result{Errno: unix.ESTALE}),
 		}},
 		{"getcwd fails after a raced rename", onFUSE, getcwdAfterRename(statOldName(13, mountCount), missing)},
-		{"getcwd is outdated after a raced rename", never,
-			getcwdAfterRename(statOldName(13, mountCount), result{Text: "/t/c"})},
+		{
+			"getcwd is outdated after a raced rename", never,
+			getcwdAfterRename(statOldName(13, mountCount), result{Text: "/t/c"}),
+		},
 		{"getcwd fails after a later walk", never, getcwdAfterRename(statOldName(16, mountCount), missing)},
 		{"getcwd fails after another mount's walk", never, getcwdAfterRename(statOldName(13, 1), missing)},
 		{"getcwd fails after a walk through another name", never, getcwdAfterRename(statOtherName, missing)},
