@@ -466,6 +466,11 @@ var mutants = []mutant{
 		"./metadata/state", "TestLocks",
 	},
 	{
+		"a mount confirms a removal that its kernel has not applied", "internal/mount/fusefs/kcache/dentries.go",
+		"onlyIfLent: name != lastRemoval", "onlyIfLent: true",
+		"./internal/mount/fusefs/kcache", "TestRemovalIsConfirmedByDirectoryLock",
+	},
+	{
 		"a metadata change does not wait for revocations", "node/metaserver/stream.go",
 		"l.awaitAll(ctx, outstanding)", "l.awaitAll(ctx, nil)",
 		"./internal/volume", "TestChangeWaitsForLateRevocation",

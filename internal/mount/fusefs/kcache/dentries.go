@@ -165,8 +165,10 @@ func (d *Dentries) Invalidate(dir uint64, name string) {
 	if !loan.isUsableAt(d.conn.now()) {
 		return
 	}
+
+	// The notification for lastRemoval ends no loan. It waits for the directory's lock, and so must always be sent.
 	dropped := make(chan struct{})
-	d.enqueue(dir, invalidation{name: name, done: func() { close(dropped) }, onlyIfLent: true})
+	d.enqueue(dir, invalidation{name: name, done: func() { close(dropped) }, onlyIfLent: name != lastRemoval})
 
 	// Even an expired dentry gets a moment for its notification, in case that its timeout has started very late. In a
 	// directory that is known to be locked, that would only delay each of many names in turn.

@@ -55,6 +55,21 @@ func TestQueuedInvalidationEndsWithItsLoan(t *testing.T) {
 	})
 }
 
+// The kernel uses a removed name until the system call has completed, which only the directory's lock tells us.
+func TestRemovalIsConfirmedByDirectoryLock(t *testing.T) {
+	withFile(t, "", func(t *testing.T, f *fixture) {
+		d := f.conn.NewDentries()
+		d.Lend(Request{}, 2, "a", false, lease, 0)
+		d.BeginChange(f.conn.Begin(1), 2, "a")
+		const callTime = dentryTimeout / 2
+		f.kernel.dirLock = make(chan struct{})
+		time.AfterFunc(callTime, func() { close(f.kernel.dirLock) })
+		start := time.Now()
+		d.AwaitRemoval(2)
+		expect(t, "wait for the removal", time.Since(start), callTime)
+	})
+}
+
 // The holder of the lock may be waiting for a mount whose own request waits for this invalidation.
 func TestInvalidationInLockedDirectoryAwaitsTimeout(t *testing.T) {
 	withFile(t, "", func(t *testing.T, f *fixture) {
