@@ -8,6 +8,7 @@ import contextlib
 import fcntl
 import mmap
 import os
+import re
 import signal
 import subprocess
 import threading
@@ -24,6 +25,12 @@ def lock():
         fcntl.flock(fd, fcntl.LOCK_EX)
 
 
+def is_mount_stuck():
+    # The function that waits for a page's lock depends on the kernel's version and on how it was compiled.
+    waits = (t.read_text() for t in Path(f"/proc/{mount}").glob("task/*/wchan"))
+    return any(re.search("_bit|folio_lock|lock_page", name) for name in waits)
+
+
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 mount = int(subprocess.check_output(["pgrep", "-f", "benchfs mount "]))
 name = os.environ["BENCHFS_MOUNT"] + "/stuck"
@@ -38,7 +45,7 @@ for off in range(0, len(mapping), 4 << 20):
 
 locker = threading.Thread(target=lock)
 locker.start()
-while not any("_bit" in t.read_text() for t in Path(f"/proc/{mount}").glob("task/*/wchan")):
+while not is_mount_stuck():
     assert locker.is_alive(), "the mount never got stuck"
     time.sleep(0.05)
 for _ in range(3000):
