@@ -162,8 +162,8 @@ type event struct {
 	phase   int
 	creates inodeID // the identity of the inode, should the call create one
 
-	// isRaced is set for a rename if another call on the same mount has meanwhile walked through its old name.
-	isRaced bool
+	// raceEnd is when a rename and the calls that have raced it had all returned, or 0 if none has; see isRacedBy.
+	raceEnd time.Duration
 }
 
 // A phase starts when all calls of the previous one have returned and its pause has passed.

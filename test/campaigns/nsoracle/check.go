@@ -55,7 +55,11 @@ func check(history []*event, fuse bool) verdict {
 	c := checker{fuse: fuse, seed: maphash.MakeSeed(), visited: map[uint64]bool{}}
 	for i, e := range history {
 		e.creates = firstFreeID + inodeID(i)
-		e.isRaced = slices.ContainsFunc(history, e.isRacedBy)
+		for _, other := range history {
+			if e.isRacedBy(other) {
+				e.raceEnd = max(e.raceEnd, e.End, other.End)
+			}
+		}
 		c.events[e.process] = append(c.events[e.process], e)
 	}
 	c.linearizable = c.search(position{state: newState(), phase: -1})

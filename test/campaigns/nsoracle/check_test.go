@@ -51,6 +51,7 @@ func TestChecker(t *testing.T) {
 		return at(start, start+1, process, on(opLstat, "c"), missing)
 	}
 	statOtherName := at(13, 14, mountCount, on(opLstat, "a"), file(7, 1))
+	secondRename := at(13, 16, mountCount, rename("c", "b", 0), missing)
 	const never, always, onFUSE = 0, 1, 2
 
 	// Each history starts with a file a, which process 0 has open, and a directory c.
@@ -104,6 +105,12 @@ func TestChecker(t *testing.T) {
 		{"getcwd fails after a later walk", never, getcwdAfterRename(statOldName(16, mountCount), missing)},
 		{"getcwd fails after another mount's walk", never, getcwdAfterRename(statOldName(13, 1), missing)},
 		{"getcwd fails after a walk through another name", never, getcwdAfterRename(statOtherName, missing)},
+		{"getcwd fails after two renames of one name", never, getcwdAfterRename(secondRename, missing)},
+		{"getcwd fails after a chdir to the new name", never, append(
+			getcwdAfterRename(statOldName(13, mountCount), missing),
+			at(20, 21, 0, call{Op: opChdir, Path: path{fromTop, "b"}}, ok),
+			at(22, 23, 0, call{Op: opGetcwd}, missing),
+		)},
 		{"two processes hold a lock", never, []*event{
 			at(10, 11, 1, createFile, ok),
 			at(12, 14, 0, lock, ok),

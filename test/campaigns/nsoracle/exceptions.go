@@ -32,16 +32,31 @@ func (s *state) recordMove(id inodeID, rename *event) {
 	parents := append([]rune(node.movedFrom[rename.mount]), rune(node.parent))
 	slices.Sort(parents)
 	node.movedFrom[rename.mount] = idSet(slices.Compact(parents))
-	node.racedOn[rename.mount] = node.racedOn[rename.mount] || rename.isRaced
+	node.raceEnd[rename.mount] = max(node.raceEnd[rename.mount], rename.raceEnd)
+}
+
+// recordChdir returns the state after a chdir into id. A lookup of its name repairs a dentry that a race has dropped.
+func (s *state) recordChdir(id inodeID, chdir *event) *state {
+	raceEnd := s.inodes[id].raceEnd[chdir.mount]
+	if raceEnd == 0 || chdir.Start < raceEnd || strings.HasSuffix(chdir.Call.Path.Name, ".") {
+		return s
+	}
+	s = s.clone()
+	s.edit(id).raceEnd[chdir.mount] = 0
+	return s
 }
 
 // isRacedBy reports whether e is a rename, and other has used one of the names that e takes away, at the same time and
-// on the same mount. It compares only single components, and does not follow symbolic links.
+// on the same mount. It compares single components in whatever directory, and does not follow symbolic links.
 func (e *event) isRacedBy(other *event) bool {
 	if e.Call.Op != opRename || other == e || other.mount != e.mount || other.End < e.Start || other.Start > e.End {
 		return false
 	}
 	used := strings.Split(other.Call.Path.Name+"/"+other.Call.NewPath.Name, "/")
+	if other.Call.Op == opRename {
+		// It looks up its last components under the directories' locks, and so waits for e.
+		used = strings.Split(filepath.Dir(other.Call.Path.Name)+"/"+filepath.Dir(other.Call.NewPath.Name), "/")
+	}
 	uses := func(p path) bool { return slices.Contains(used, filepath.Base(p.Name)) }
 	return uses(e.Call.Path) || e.Call.Flags == unix.RENAME_EXCHANGE && uses(e.Call.NewPath)
 }
@@ -50,7 +65,7 @@ func (e *event) isRacedBy(other *event) bool {
 // A path walk that finds the old name gone invalidates the dentry, even if the rename has just moved that dentry.
 func (s *state) hasDroppedCwd(e *event) bool {
 	cwd := s.processes[e.process].cwd
-	return e.Call.Op == opGetcwd && e.Result.Errno == unix.ENOENT && s.inodes[cwd].racedOn[e.mount]
+	return e.Call.Op == opGetcwd && e.Result.Errno == unix.ENOENT && s.inodes[cwd].raceEnd[e.mount] != 0
 }
 
 // listAncestors returns dir and all directories that the kernel of a mount may take for its ancestors. It also reports

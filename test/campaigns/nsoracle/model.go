@@ -3,6 +3,7 @@ package nsoracle
 import (
 	"maps"
 	"strings"
+	"time"
 
 	"golang.org/x/sys/unix"
 )
@@ -25,9 +26,9 @@ type inode struct {
 	parent  inodeID // of a directory, even a removed one
 
 	// These describe a directory's past for exceptions.go.
-	movedFrom [mountCount]idSet // the parents from which each mount has renamed it
-	racedOn   [mountCount]bool  // whether a rename of it on that mount was raced; see event.isRaced
-	removedBy int               // the mount, if links is 0
+	movedFrom [mountCount]idSet         // the parents from which each mount has renamed it
+	raceEnd   [mountCount]time.Duration // of a rename on that mount, until a chdir has looked up the new name
+	removedBy int                       // the mount, if links is 0
 }
 
 type openFile struct {

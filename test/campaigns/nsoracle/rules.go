@@ -125,6 +125,7 @@ func (s *state) useInode(e *event, id inodeID) outcome {
 		node.mode = node.mode&unix.S_IFMT | e.Call.Mode
 	case opChdir:
 		self.cwd = id
+		s = s.recordChdir(id, e)
 	case opOpenDir:
 		self.dirs[e.Call.Slot] = id
 	case opOpen:
