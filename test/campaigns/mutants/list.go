@@ -467,7 +467,7 @@ var mutants = []mutant{
 	},
 	{
 		"a mount confirms a removal that its kernel has not applied", "internal/mount/fusefs/kcache/dentries.go",
-		"onlyIfLent: name != lastRemoval", "onlyIfLent: true",
+		"invalidation{name: lastRemoval}", "invalidation{name: lastRemoval, onlyIfLent: true}",
 		"./internal/mount/fusefs/kcache", "TestRemovalIsConfirmedByDirectoryLock",
 	},
 	{

@@ -160,15 +160,21 @@ func (d *Dentries) IsCached(dir uint64, name string) bool {
 // that lock. Acknowledging the recall early would let programs here use a name that is gone. So the dentry's timeout
 // ends the cycle.
 func (d *Dentries) Invalidate(dir uint64, name string) {
+	d.notifyAndWait(dir, invalidation{name: name, onlyIfLent: true})
+}
+
+// notifyAndWait queues a notification, whose field done it sets, and waits for that or for the timeout of the name's
+// record. It does nothing if that record has expired.
+func (d *Dentries) notifyAndWait(dir uint64, next invalidation) {
 	// The record is read only once, because any notification can erase it.
-	loan := d.find(d.key(dir, name))
+	loan := d.find(d.key(dir, next.name))
 	if !loan.isUsableAt(d.conn.now()) {
 		return
 	}
 
-	// The notification for lastRemoval ends no loan. It waits for the directory's lock, and so must always be sent.
 	dropped := make(chan struct{})
-	d.enqueue(dir, invalidation{name: name, done: func() { close(dropped) }, onlyIfLent: name != lastRemoval})
+	next.done = func() { close(dropped) }
+	d.enqueue(dir, next)
 
 	// Even an expired dentry gets a moment for its notification, in case that its timeout has started very late. In a
 	// directory that is known to be locked, that would only delay each of many names in turn.
@@ -312,8 +318,10 @@ func (d *Dentries) BeginLookup(r Request, dir uint64) {
 
 // AwaitRemoval returns once the kernel no longer uses the names that this mount has begun to remove from dir.
 func (d *Dentries) AwaitRemoval(dir uint64) {
-	// The kernel has no dentry of that name, so the notification only waits for the directory's lock.
-	d.Invalidate(dir, lastRemoval)
+	// The kernel has no dentry of that name, so the notification only waits for the directory's lock. It must be sent
+	// although it ends no loan. Otherwise the leader could show another host that the name is gone, while the removing
+	// thread has not woken up yet, and processes here still find the name.
+	d.notifyAndWait(dir, invalidation{name: lastRemoval})
 }
 
 // BeginRename is BeginChange for a rename.
