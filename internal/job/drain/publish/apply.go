@@ -395,7 +395,19 @@ func (t *txn) removeNames(ctx context.Context, obstacles bool) error {
 		if !errors.Is(err, errNotEmpty) {
 			return err
 		}
-		if !t.Exact || t.Undoes && !obstacles || t.findParent(d.Path).Remove {
+		if !t.Exact || t.Undoes && !obstacles {
+			return nil
+		}
+
+		// The directory is about to move, by itself or with its parent, so the end of apply will not find it. Its
+		// removals must still be synced, and its mtime set: a restore that follows a recovery could otherwise get an
+		// outdated one from MooseFS. It stays unlocked, since the move may need write permission.
+		if t.tree != nil {
+			if err := t.finishDir(ctx, t, &dirStep{SetMtime: d.SetMtime, New: d.Old}, d.Path); err != nil {
+				return err
+			}
+		}
+		if t.findParent(d.Path).Remove {
 			return nil
 		}
 

@@ -4,9 +4,13 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // The owner writes to each file that a commit replaces, patches or removes, before each operation. The job either
@@ -138,6 +142,55 @@ func testUndoConflictDirectories(t *testing.T, k kind) {
 	must(t, err)
 	if got := s.read().listPaths(); !slices.Equal(got, conflicting) {
 		t.Errorf("after the reversal, the destination has %q, want %q", got, conflicting)
+	}
+}
+
+// A restore that follows a recovery at once reads these times. MooseFS can still show it an outdated one, unless the
+// recovery has set it.
+func TestConflictDirectoriesKeepTheirMtimes(t *testing.T) {
+	for _, next := range []string{"a=1", "a=1 d=4"} { // in the second, the directory is in the way of a file
+		for point, isKilled := 1, true; isKilled; point++ {
+			s := newSite(t, local)
+			j := s.drain("job")
+			j.publish(parseModel("a=1 d/f=2 d/sub/f=3"), "")
+
+			want := posix.TimeOf(time.Unix(1_000_000_000, 0))
+			must(t, s.write("d/sub/mine", "M", false), setMtime(s.join("d/sub"), want), setMtime(s.join("d"), want))
+
+			left := point
+			j.setHook(func(operation) error {
+				if j.isPending() && !j.current.applied {
+					left--
+				}
+				if left <= 0 {
+					return errCrashed
+				}
+				return nil
+			})
+			_, err := commitAll(parseModel(next), "", j)
+			isKilled = errors.Is(err, errCrashed)
+			if isKilled {
+				s.recover()
+			} else {
+				must(t, err)
+			}
+
+			// A job that was killed before its record has changed nothing.
+			moved, _ := filepath.Glob(s.join(".d.benchfs-conflict-*")) // the pattern is valid
+			if len(moved) == 0 && isKilled {
+				moved = []string{s.join("d")}
+			}
+			if len(moved) != 1 {
+				t.Fatalf("%s, operation %d: the conflict directories are %q", next, point, moved)
+			}
+			for _, dir := range []string{moved[0], moved[0] + "/sub"} {
+				info, err := os.Lstat(dir)
+				must(t, err)
+				if !info.ModTime().Equal(want.Time()) {
+					t.Errorf("%s, operation %d: %s has the mtime %v", next, point, dir, info.ModTime())
+				}
+			}
+		}
 	}
 }
 
