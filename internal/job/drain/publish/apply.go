@@ -274,7 +274,7 @@ func (t *txn) installFile(ctx context.Context, i int) error {
 			// error would leave a record that no recovery can complete.
 			return nil
 		case errors.Is(err, errBaseLost):
-			t.addConflict(s.Path, "")
+			t.conflicts.add(Conflict{Path: s.Path})
 			return nil
 		}
 		return err
@@ -296,9 +296,7 @@ func (t *txn) installBeside(ctx context.Context, i int) error {
 		return err
 	}
 
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.conflicts = append(t.conflicts, Conflict{Path: name, SavedAs: beside, IsOvertaken: true})
+	t.conflicts.add(Conflict{Path: name, SavedAs: beside, IsOvertaken: true})
 	return nil
 }
 
@@ -353,7 +351,7 @@ func (t *txn) linkToConflict(ctx context.Context, found *entry) error {
 		return cmp.Or(ignoreMissing(t.moveToConflict(ctx, found, found.Path)), errRaced)
 	}
 
-	t.addConflict(found.Path, aside.to)
+	t.conflicts.add(Conflict{Path: found.Path, SavedAs: aside.to})
 	return checkUnchanged(ctx, t, found.Path, found)
 }
 
@@ -475,7 +473,10 @@ func (t *txn) moveToConflict(ctx context.Context, found *entry, name string) err
 			return err
 		}
 
-		t.addConflict(name, to)
+		if found.isDir() {
+			t.conflicts.moveDir(name, to)
+		}
+		t.conflicts.add(Conflict{Path: name, SavedAs: to})
 		return nil
 	})
 }
@@ -495,24 +496,4 @@ func (d *Dest) nameConflict(name, seed string) string {
 		dir = path.Dir(dir)
 	}
 	return path.Join(dir, base)
-}
-
-func (t *txn) addConflict(name, savedAs string) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-
-	if slices.Contains(t.conflicts, Conflict{Path: name, SavedAs: savedAs}) {
-		return
-	}
-
-	if t.dirs[name] != nil {
-		// Earlier conflicts in a directory move with it.
-		for i, c := range t.conflicts {
-			if rest, ok := strings.CutPrefix(c.SavedAs, name+"/"); ok {
-				t.conflicts[i].SavedAs = savedAs + "/" + rest
-			}
-		}
-	}
-
-	t.conflicts = append(t.conflicts, Conflict{Path: name, SavedAs: savedAs})
 }

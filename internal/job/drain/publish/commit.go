@@ -41,10 +41,10 @@ type txn struct {
 	dirs  map[string]*dirState
 	steps map[string]int // by path
 
-	mu        sync.Mutex
-	conflicts []Conflict
+	reopening sync.Mutex // guards reopenedFile
 
-	requests requestLog
+	conflicts conflictList
+	requests  requestLog
 }
 
 func newTxn(d *Dest, it item) *txn {
@@ -478,7 +478,7 @@ func (t *txn) abort(ctx context.Context) error {
 }
 
 func (t *txn) makeResult() Result {
-	r := Result{Versions: map[string]string{}, Conflicts: t.conflicts}
+	r := Result{Versions: map[string]string{}, Conflicts: t.conflicts.list()}
 	for _, s := range t.Steps {
 		if s.Installed {
 			r.Versions[s.Path] = s.New

@@ -395,13 +395,14 @@ func (t *txn) noteNewVersions(ctx context.Context) error {
 		}
 	}
 
+	conflicts := t.conflicts.list()
 	conflictNames := map[string]bool{}
-	for _, c := range t.conflicts {
+	for _, c := range conflicts {
 		conflictNames[c.SavedAs] = true
 	}
 
 	// If an undo gives an edited file its own name back, the conflict name can go.
-	for _, c := range t.conflicts {
+	for _, c := range conflicts {
 		if f := s.Files[c.Path]; f != nil && c.SavedAs != "" && f.Copy.Path != "" {
 			saved, err := t.stat(ctx, c.SavedAs)
 			if err != nil {

@@ -436,9 +436,9 @@ func (d *Dest) concludeRecovery(ctx context.Context, t *txn) error {
 
 	if t.dest == d {
 		d.recovery.RolledForward = true
-		d.recovery.Conflicts = append(d.recovery.Conflicts, t.conflicts...)
+		d.recovery.Conflicts = append(d.recovery.Conflicts, t.conflicts.list()...)
 	} else {
-		d.relayRecovery(t.dest.location.Address(), Recovery{Conflicts: t.conflicts})
+		d.relayRecovery(t.dest.location.Address(), Recovery{Conflicts: t.conflicts.list()})
 	}
 
 	// A plain stage-out is complete with its one commit, and no later job would clean up after it.

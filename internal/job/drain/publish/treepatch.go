@@ -247,7 +247,7 @@ func (tr *tree) patchLinked(ctx context.Context, t *txn, i int) error {
 	// The edited file must not appear under the new names as the job's work. It still has its old ones.
 	for _, k := range s.Patch.Linked {
 		t.Steps[k].done = true
-		t.addConflict(t.Steps[k].Path, "")
+		t.conflicts.add(Conflict{Path: t.Steps[k].Path})
 	}
 	return tr.discard(ctx, slots...)
 }
@@ -322,8 +322,8 @@ func (tr *tree) applyPatch(ctx context.Context, t *txn, s *step, file *entry) er
 }
 
 func (tr *tree) noteReopened(ctx context.Context, t *txn, file *entry) error {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+	t.reopening.Lock()
+	defer t.reopening.Unlock()
 
 	var inodes []uint64
 	_, err := load(ctx, tr, reopenedFile, &inodes)
