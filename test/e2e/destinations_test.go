@@ -88,8 +88,13 @@ func testDestination(t *testing.T, server *storage.Server) {
 		if i == 0 && strings.Contains(start, "Allow-Empty-Folders") != (server.Name == "seaweedfs") {
 			t.Errorf("only a job on SeaweedFS should ask for the bucket's setting:\n%s", out)
 		}
-		if i == 0 && strings.Contains(start, "dir_cache=no") != (server.Name == "sshfs") {
-			t.Errorf("only a job on sshfs should warn of a cache that the check can miss:\n%s", out)
+
+		want = 0
+		if server.Name == "sshfs" {
+			want = strings.Count(job.flags, "--drain")
+		}
+		if strings.Count(start, "dir_cache=no") != want {
+			t.Errorf("only a drain to sshfs should warn of a cache that the check can miss:\n%s", out)
 		}
 	}
 

@@ -44,11 +44,19 @@ func (l Limits) String() string {
 
 	// A drain spares the files that have a link which it does not know. Storage such as sshfs hides those links, and
 	// the drain cannot even tell afterwards that it has changed a backup.
-	//
-	// The check for a stale cache needs a hard link too. It is skipped if there are none, and sshfs passes it by
-	// chance while another program writes. So the user must not take a passed check for proof.
 	if l.Has(NoHardLinks) {
 		text += "; appends and new attributes may also reach a backup made of hard links, so back up with 'cp -a'"
+	}
+	return text
+}
+
+// DescribeForDrain is like [Limits.String], but also warns of what matters only where a job resumes.
+func (l Limits) DescribeForDrain() string {
+	text := l.String()
+
+	// The check for a stale cache needs a hard link. It is skipped if there are none, and sshfs passes it by chance
+	// while another program writes. So the user must not take a passed check for proof.
+	if l.Has(NoHardLinks) {
 		text += "; the check can miss a cache of attributes here, with which a job could resume from outdated files, " +
 			"so mount it without one (sshfs: -o dir_cache=no)"
 	}

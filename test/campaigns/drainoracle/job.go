@@ -99,7 +99,7 @@ func (r *runner) runJob(p jobPlan) (err error) {
 		return nil
 	}
 
-	if notice := j.storage.Limits.String(); !strings.Contains(j.readLog()[logged:], notice) {
+	if notice := j.storage.Limits.DescribeForDrain(); !strings.Contains(j.readLog()[logged:], notice) {
 		j.report(wrongAttributes, "the job did not say: %s", notice)
 	}
 

@@ -293,8 +293,11 @@ func (o *output) adoptLimits(limits store.Limits) {
 }
 
 func (e *Engine) reportLimits(o *output, limits store.Limits) {
-	// A job has reported the limits of its stage-outs at its start.
-	if limits != 0 && (o.spec.Drain || e.options.Job == "") {
+	switch {
+	case limits == 0:
+	case o.spec.Drain:
+		e.options.Warn(o.quotePath(".") + ": " + limits.DescribeForDrain())
+	case e.options.Job == "": // a job has reported the limits of its stage-outs at its start
 		e.options.Warn(o.quotePath(".") + ": " + limits.String())
 	}
 }
