@@ -14,7 +14,9 @@ import (
 
 // kinds holds the functions that turn a result file into Markdown. link refers to that file.
 var kinds = map[string]func(result, link string) (string, error){
-	"peers": formatPeers, "peers-mean": formatPeersMean, "programs": formatPrograms, "scale": formatScale,
+	"peers": formatPeers, "peers-mean": formatPeersMean,
+	"programs": formatPrograms, "programs-mean": formatProgramsMean,
+	"scale": formatScale,
 }
 
 // peerRow is a row of peerbench's table of medians.
@@ -120,6 +122,25 @@ func formatPrograms(result, link string) (string, error) {
 		}
 	}
 	return fmt.Sprintf("%s\n%s (%s).\n", &text, lines[last], link), nil
+}
+
+var programsSummary = regexp.MustCompile(`Speed against moosefs-1: geometric mean (\S+), lowest (\S+), over (\d+) of`)
+
+// formatProgramsMean puts the summary of [formatPrograms] into words.
+func formatProgramsMean(result, link string) (string, error) {
+	table, err := formatPrograms(result, link)
+	if err != nil {
+		return "", err
+	}
+	summary := programsSummary.FindStringSubmatch(table)
+	if summary == nil {
+		return "", errors.New("the real programs were not compared with MooseFS")
+	}
+
+	return fmt.Sprintf(`With programs such as tar, Git, pip and SQLite, a mount was **%s** times as fast as MooseFS.
+That is the geometric mean of %s workloads with one replica, and the lowest ratio was %s
+(%s).
+`, summary[1], summary[3], summary[2], link), nil
 }
 
 func formatScale(result, link string) (string, error) {
