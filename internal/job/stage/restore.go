@@ -379,6 +379,11 @@ func (r *restorer) copyFile(ctx context.Context, e *store.Entry) error {
 		return err
 	}
 	whole := store.Piece{File: *e, Span: store.Span{Len: e.Size}, Temp: store.RawString(r.dst.NewTemp(*e))}
+
+	// Storage such as sshfs hides holes. If their zeros were stored, a file that fitted on the previous job's disks
+	// could fill this one's. So zeros become holes in any file, as they do when a released file is fetched.
+	whole.File.Sparse = true
+
 	src := &store.SummingSource{Source: r.src, Sums: r.entries[e.Path].Sums}
 	if _, err := r.dst.CopyFile(ctx, src, whole); err != nil {
 		return err

@@ -295,6 +295,31 @@ func TestRestoreCopiesWhatIsMostlyHoles(t *testing.T) {
 	}
 }
 
+// Storage such as sshfs shows a sparse file as one that is full of zeros.
+func TestRestoreLeavesZerosAsHoles(t *testing.T) {
+	const size = 2 * wire.SourceChunkBytes
+	data := make([]byte, size)
+	data[0] = 1
+
+	dir := treetest.Create(t, store.WorkDirTag+"= locked=")
+	treetest.Must(t, os.WriteFile("locked", data, 0), os.Chmod("locked", 0))
+
+	fsys := startCluster(t)
+	location := store.Location{Path: store.RawString(dir)}
+	_, err := Restore(t.Context(), fsys, Spec{External: dir, Path: "/out"}, location, RestoreOptions{})
+	treetest.Must(t, err, fsys.Chmod("/out/locked", 0o600))
+
+	if got, err := fsys.ReadFile("/out/locked"); err != nil || !bytes.Equal(got, data) {
+		t.Errorf("the copy differs, or cannot be read: %d bytes, %v", len(got), err)
+	}
+
+	info, err := fsys.Stat("/out/locked")
+	treetest.Must(t, err)
+	if allocated := filetree.Attr(info).Blocks * 512; allocated > size/4 {
+		t.Errorf("the copy takes %d of %d bytes", allocated, size)
+	}
+}
+
 func TestRestoreFromDirectoryIsExact(t *testing.T) {
 	rng := rand.New(rand.NewPCG(tier.Seed(t), 0))
 	fsys := startCluster(t)
