@@ -15,6 +15,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/test/support/tier"
 )
@@ -466,6 +467,9 @@ func editAfterCrash(c *trial) {
 func pauseForRival(c *trial) {
 	j := c.start()
 	c.site.watch(c.states...)
+	var warnings []string
+	j.warn = func(line string) { warnings = append(warnings, line) }
+
 	var rival *job
 	c.arm(j.actor, func(operation) error {
 		name := pick(c.random, "first", "second")
@@ -496,6 +500,8 @@ func pauseForRival(c *trial) {
 	case c.site.kind != inS3 || isInArea(op.path):
 		c.site.expect(rival.state)
 	case op.call != "DELETE":
+		c.removeLateMarker(op, rival.state, warnings)
+
 		files := model{}
 		for name, n := range rival.state {
 			if !n.mode.IsDir() {
@@ -504,6 +510,20 @@ func pauseForRival(c *trial) {
 		}
 		c.expectEdits(nil, files, nil)
 	}
+}
+
+// removeLateMarker does what the user must do if a paused job has stored a directory's marker beside its rival's file
+// of the same name. No condition on one key can prevent that. The file must be intact, and the job must have named it.
+func (c *trial) removeLateMarker(op operation, state model, warnings []string) {
+	name, isMarker := strings.CutSuffix(op.path, "/")
+	if n, exists := state[name]; op.call != "PUT" || !isMarker || !exists || n.mode.IsDir() {
+		return
+	}
+
+	if !strings.Contains(strings.Join(warnings, "\n"), filetree.Quote(name)) {
+		c.Errorf("the warnings are %q, want one that names %q", warnings, name)
+	}
+	must(c, (&bucket{store: c.site.bucket}).delete(c.Context(), op.path))
 }
 
 func crashSeveral(c *trial) {
