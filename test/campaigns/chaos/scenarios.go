@@ -187,11 +187,17 @@ func runResize(o *round, r *rand.Rand) contentCheck {
 		}
 		reader := files[r.IntN(len(files))]
 		err = o.compare(reader, want)
-		if _, buffers := reader.(*bufferedFile); err != nil && buffers && o.mayBeStranded(o.span.start) {
+
+		// As in recordFlush, a buffered write may be missing if its fsync fails, for example on a full disk. It may
+		// be late only if it was stranded.
+		if _, buffers := reader.(*bufferedFile); err != nil && buffers {
+			isStranded := o.mayBeStranded(o.span.start)
 			if !o.syncAll(files) {
 				return nil
 			}
-			err = o.compare(reader, want)
+			if isStranded {
+				err = o.compare(reader, want)
+			}
 		}
 		if err != nil {
 			o.violate(fmt.Errorf("%w\nafter %q", err, steps))
