@@ -131,6 +131,24 @@ func testDestination(t *testing.T, server *storage.Server) {
 		mustSucceed(t, err)
 	}
 
+	// The job may write into another user's directories, but not set their attributes. It adds a file to one, and
+	// removes one to which a file has been added meanwhile.
+	if !server.IsS3 {
+		top := server.Direct + "/foreign"
+		for _, dir := range []string{top, top + "/kept", top + "/removed"} {
+			mustSucceed(t, os.Mkdir(dir, 0o777))
+			mustSucceed(t, os.Chmod(dir, 0o777))
+		}
+		mustSucceed(t, os.WriteFile(top+"/removed/old", nil, 0o644))
+
+		_, err := run(0, "--drain $DST/foreign:/out", `echo 1 >out/kept/new; chmod 755 out/kept
+			echo 2 >$DST/foreign/removed/added; rm -r out/removed`)
+		mustSucceed(t, err)
+		_, err = run(1, "--drain $DST/foreign:/out", `grep 1 out/kept/new; test ! -e out/removed
+			grep 2 out/.removed.benchfs-conflict-*/added`)
+		mustSucceed(t, err)
+	}
+
 	// The job removes an empty directory, which another program has replaced by a file. Then the job replaces a
 	// directory into which that program has put a file.
 	if server.IsS3 {

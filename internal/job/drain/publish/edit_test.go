@@ -177,7 +177,7 @@ func TestConflictDirectoriesKeepTheirMtimes(t *testing.T) {
 
 			// A job that was killed before its record has changed nothing.
 			moved, _ := filepath.Glob(s.join(".d.benchfs-conflict-*")) // the pattern is valid
-			if len(moved) == 0 && isKilled {
+			if _, err := os.Lstat(s.join("d/f")); err == nil && len(moved) == 0 && isKilled {
 				moved = []string{s.join("d")}
 			}
 			if len(moved) != 1 {

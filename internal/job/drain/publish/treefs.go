@@ -413,7 +413,7 @@ func (tr *tree) removeAll(ctx context.Context, name string) error {
 // chmod goes through a descriptor, since fchmodat would follow a symlink. Like the next functions, it ignores that a
 // file system lacks the attribute or that the file is another user's.
 func (tr *tree) chmod(name string, mode fs.FileMode) error {
-	return store.IgnoreUnsupported(tr.run(operation{call: "chmod", path: name}, func() error {
+	return tr.ignoreRefused(name, tr.run(operation{call: "chmod", path: name}, func() error {
 		f, err := tr.open(name, unix.O_PATH)
 		if err != nil {
 			return err
@@ -427,9 +427,21 @@ func (tr *tree) chmod(name string, mode fs.FileMode) error {
 func (tr *tree) setMtime(name string, mtime posix.Time) error {
 	// File systems on libfuse 2 silently ignore a call that sets only one of the times.
 	times := []unix.Timespec{{Nsec: unix.UTIME_NOW}, unix.NsecToTimespec(int64(mtime))}
-	return store.IgnoreUnsupported(tr.change("utimes", name, func(dir int, name string) error {
+	return tr.ignoreRefused(name, tr.change("utimes", name, func(dir int, name string) error {
 		return unix.UtimesNanoAt(dir, name, times, unix.AT_SYMLINK_NOFOLLOW)
 	}))
+}
+
+// ignoreRefused is [store.IgnoreUnsupported] for a change of attributes that only the owner of name may make.
+func (tr *tree) ignoreRefused(name string, err error) error {
+	// Others get EPERM, but SFTP has one code for that and EACCES. A real EACCES, from a directory on the way, would
+	// fail the stat too.
+	if errors.Is(err, unix.EACCES) {
+		if e, _ := tr.stat(context.Background(), name); e != nil && e.Inode.UID != tr.uid {
+			return nil
+		}
+	}
+	return store.IgnoreUnsupported(err)
 }
 
 func (tr *tree) setGroup(name string, gid int) error {
