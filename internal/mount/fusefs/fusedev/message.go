@@ -36,6 +36,12 @@ func neverWaits(op uint32) bool {
 	return op == opForget || op == opBatchForget || op == opRelease || op == opReleaseDir
 }
 
+// isWriteback reports whether a request writes mapped pages.
+func isWriteback(request []byte) bool {
+	in := decode[fuse.WriteIn](request)
+	return in.Opcode == opWrite && in.WriteFlags&fuse.WRITE_CACHE != 0
+}
+
 // maxBodyBytes returns how much can follow the header of the response.
 func maxBodyBytes(op uint32, request []byte) int {
 	switch op {

@@ -275,6 +275,14 @@ func (s *Server) readLoop(w *worker) {
 			copy(w.small[:], buf[:n])
 			s.inputs.put(buf)
 			more = s.serve(w, w.small[:n])
+		case n <= len(buf)/2 && isWriteback(buf[:n]):
+			// The kernel sends more of these at once than s.inputs keeps buffers. To allocate and clear a large one for
+			// each page would make msync of scattered pages take 1.7 times as long.
+			request := bufpool.Get(n)
+			copy(request.B, buf)
+			s.inputs.put(buf)
+			more = s.serve(w, request.B)
+			request.Release()
 		default:
 			more = s.serve(w, buf[:n])
 			s.inputs.put(buf)

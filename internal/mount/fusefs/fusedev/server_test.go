@@ -1,6 +1,7 @@
 package fusedev
 
 import (
+	"bytes"
 	"io"
 	"log"
 	"math/rand/v2"
@@ -36,6 +37,15 @@ func (g gatedFS) StatFs(cancel <-chan struct{}, _ *fuse.InHeader, _ *fuse.Statfs
 	case <-cancel:
 		return fuse.EINTR
 	}
+}
+
+// Write waits like StatFs. It then fails unless each byte of the data still equals the offset.
+func (g gatedFS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
+	status := g.StatFs(cancel, nil, nil)
+	if bytes.Count(data, []byte{byte(in.Offset)}) != int(in.Size) {
+		return 0, fuse.EIO
+	}
+	return in.Size, status
 }
 
 func (gatedFS) Read(_ <-chan struct{}, _ *fuse.ReadIn, _ []byte) (fuse.ReadResult, fuse.Status) {
@@ -131,6 +141,32 @@ func TestReadersFollowDemand(t *testing.T) {
 		}
 	}
 	t.Errorf("%d readers for one caller, want 1", readers)
+}
+
+func TestWaitingWritebackKeepsNoLargeBuffer(t *testing.T) {
+	r := startRig(t)
+	const waiting, page = 3 * maxReaders, 4096
+	for i := range uint64(waiting) {
+		in := fuse.WriteIn{Offset: i, Size: page, WriteFlags: fuse.WRITE_CACHE}
+		in.InHeader = fuse.InHeader{Opcode: opWrite, Unique: 2 * i}
+		must(r.kernel.Write(append(encode(in), bytes.Repeat([]byte{byte(i)}, page)...)))
+		<-r.entered
+	}
+	close(r.gate)
+	for range waiting {
+		b := make([]byte, 256)
+		must(r.kernel.Read(b))
+		if h := decode[fuse.OutHeader](b); h.Status != 0 {
+			t.Errorf("request %d has status %d", h.Unique, h.Status)
+		}
+	}
+
+	// If each request had kept a buffer, those would now fill the pool.
+	r.kernel.Close()
+	r.server.Wait()
+	if n := len(r.server.inputs.free); n >= maxReaders/2 {
+		t.Errorf("%d waiting requests have taken at least %d large buffers", waiting, n)
+	}
 }
 
 func TestUnmountInterruptsRequests(t *testing.T) {
