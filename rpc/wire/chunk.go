@@ -81,8 +81,8 @@ func (m *ReadChunkReply) Code(c *codec.Coder) { codec.Uint(c, &m.Generation) }
 // Limits of a [ReadChunksRequest].
 const MaxBatchReads, MaxBatchReadBytes = 16, 256 << 10
 
-// ReadChunksRequest prefetches small files from one target. In the reply's body, each read takes its length rounded up
-// to whole sectors.
+// ReadChunksRequest reads small files or scattered pages from one target. In the reply's body, each read takes its
+// length rounded up to whole sectors.
 type ReadChunksRequest struct{ Reads []ReadChunkRequest }
 
 // Code implements [codec.Message].
