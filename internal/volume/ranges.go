@@ -129,7 +129,7 @@ func (h *Handle) fillHoles(ctx context.Context, off, end, size int64, keepSize b
 		// nothing cannot.
 		n := min(fillBytes-off%fillBytes, end-off)
 		rewrite := &rangeEdit{Range: command.Range{Off: off, End: off + n}, edit: func([]byte) {}}
-		if err := h.update(ctx, []*rangeEdit{rewrite}, keepSize); err != nil {
+		if err := h.updateAlone(ctx, rewrite, keepSize); err != nil {
 			return err
 		}
 		off += n

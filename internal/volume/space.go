@@ -13,18 +13,25 @@ import (
 // for a job's drain, and so for a snapshot. That is why the caller must not have begun anything that a recall waits
 // for.
 func (h *Handle) withSpace(ctx context.Context, locate func() (off, n int64), write func(mayBuffer bool) error) error {
-	findSectors := func() placement.Span {
-		off, n := locate()
-		off, end := coverSectors(off, off+min(n, posix.FileSizeMax-off), h.f.size.bytes())
-		return placement.Span{Ino: h.attr.Ino, Layout: h.f.Layout(), Off: off, End: end}
-	}
+	return h.withSpaceFor(ctx, func() []placement.Span { return []placement.Span{h.findSectors(locate())} }, write)
+}
 
+// findSectors returns the span that a write of n bytes at offset off needs credit for.
+func (h *Handle) findSectors(off, n int64) placement.Span {
+	off, end := coverSectors(off, off+min(n, posix.FileSizeMax-off), h.f.size.bytes())
+	return placement.Span{Ino: h.attr.Ino, Layout: h.f.Layout(), Off: off, End: end}
+}
+
+// withSpaceFor is like withSpace for a write to several spans.
+func (h *Handle) withSpaceFor(
+	ctx context.Context, locate func() []placement.Span, write func(mayBuffer bool) error,
+) error {
 	// A fetch needs credit of its own, and must not wait for that while we hold some.
 	return h.withResident(ctx, func() error {
 		if h.sessions.credit == nil {
 			return write(true)
 		}
-		return h.sessions.credit.Spend(ctx, findSectors, func(c *credit.Charge) error {
+		return h.sessions.credit.Spend(ctx, locate, func(c *credit.Charge) error {
 			err := write(!c.Overcommit)
 			c.Stored = h.sessions.buffers.Find(h.attr.Ino).Flushed()
 			c.Final = h.flushErrs.HasError()
@@ -57,5 +64,5 @@ func (c *fetchCopy) writeWithSpace(ctx context.Context, w chunkio.Write) error {
 	s := placement.Span{Ino: c.File.Ino, Layout: c.File.Layout(), Off: w.Ranges[0].Off}
 	s.End = w.Ranges[len(w.Ranges)-1].End
 	write := func(*credit.Charge) error { return c.WriteChunk(ctx, w) }
-	return c.s.credit.Spend(ctx, func() placement.Span { return s }, write)
+	return c.s.credit.Spend(ctx, func() []placement.Span { return []placement.Span{s} }, write)
 }

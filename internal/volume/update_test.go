@@ -10,7 +10,7 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 )
 
-func TestBatchFitsOneRequest(t *testing.T) {
+func TestBatchHasDisjointWindowsThatFitOneRequest(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		const page = 4096
 		chunk := rapid.SampledFrom([]int64{1, 10_000, 65536, 1_500_000, 4 << 20}).Draw(t, "chunk")
@@ -21,29 +21,49 @@ func TestBatchFitsOneRequest(t *testing.T) {
 			waiting = append(waiting, &rangeEdit{Range: command.Range{Off: off, End: end}})
 		}
 
-		batch := selectBatch(waiting, chunk)
-		if !slices.Contains(batch, waiting[0]) {
-			t.Fatal("the batch lacks the oldest update")
+		q := updateQueue{waiting: slices.Clone(waiting)}
+		batch := q.takeBatchLocked(chunk)
+		if !slices.Contains(batch[0].edits, waiting[0]) {
+			t.Fatal("the first window lacks the oldest update")
 		}
-		for i, e := range batch[1:] {
-			if e.Off < batch[i].End || (e.End-1)/chunk != batch[0].Off/chunk || e.End-batch[0].Off > chunkio.MaxPiece {
-				t.Fatalf("%v follows %v in a batch that starts at %d", e.Range, batch[i].Range, batch[0].Off)
+		var taken []*rangeEdit
+		var total int64
+		for _, w := range batch {
+			start := w.span().Off
+			for i, e := range w.edits[1:] {
+				if e.Off < w.edits[i].End || (e.End-1)/chunk != start/chunk || e.End-start > chunkio.MaxPiece {
+					t.Fatalf("%v follows %v in a window that starts at %d", e.Range, w.edits[i].Range, start)
+				}
 			}
-		}
 
-		// An edit that saw unread bytes would store whatever the buffer has held before.
-		eof := rapid.Int64Range(0, 1500*page).Draw(t, "eof")
-		reads := planReads(batch, eof)
-		for _, e := range batch {
-			covers := func(r command.Range) bool { return r.Off <= e.Off && min(e.End, eof) <= r.End }
-			if e.Off < eof && !slices.ContainsFunc(reads, covers) {
-				t.Fatalf("the reads %v miss %v in a file of %d bytes", reads, e.Range, eof)
+			// An edit that saw unread bytes would store whatever the buffer has held before.
+			reads, bytes := w.planReads()
+			total += bytes
+			for _, e := range w.edits {
+				if !slices.ContainsFunc(reads, func(r command.Range) bool { return r.Off <= e.Off && e.End <= r.End }) {
+					t.Fatalf("the reads %v miss %v", reads, e.Range)
+				}
+				overlaps := func(other *rangeEdit) bool { return e.Off < other.End && other.Off < e.End }
+				if slices.ContainsFunc(taken, overlaps) {
+					t.Fatalf("%v overlaps another update of its batch", e.Range)
+				}
+				taken = append(taken, e)
+			}
+			for i, r := range reads {
+				bytes -= r.End - r.Off
+				if i > 0 && r.Off-reads[i-1].End <= maxUpdateGap {
+					t.Fatalf("the reads %v could be merged", reads)
+				}
+			}
+			if bytes != 0 {
+				t.Fatalf("the buffer for the reads %v is off by %d bytes", reads, bytes)
 			}
 		}
-		for i, r := range reads {
-			if r.End > eof || i > 0 && r.Off-reads[i-1].End <= maxUpdateGap {
-				t.Fatalf("the reads %v pass the size %d, or could be merged", reads, eof)
-			}
+		if total > maxBatchBytes {
+			t.Fatalf("the batch needs %d bytes", total)
+		}
+		if len(taken)+len(q.waiting) != len(waiting) {
+			t.Fatalf("of %d updates, %d were taken and %d wait", len(waiting), len(taken), len(q.waiting))
 		}
 	})
 }

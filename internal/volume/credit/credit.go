@@ -73,10 +73,10 @@ type part struct {
 	overcommit bool
 }
 
-// Spend waits for credit for the range that locate returns, for as long as a drain may free the space, and calls write.
-// After ENOSPC it starts over, unless the drain has given up. The caller must hold nothing that a snapshot needs, and
-// write must not call Spend.
-func (p *Pool) Spend(ctx context.Context, locate func() placement.Span, write func(*Charge) error) error {
+// Spend waits for credit for the ranges that locate returns, for as long as a drain may free the space, and calls
+// write. After ENOSPC it starts over, unless the drain has given up. The caller must hold nothing that a snapshot
+// needs, and write must not call Spend.
+func (p *Pool) Spend(ctx context.Context, locate func() []placement.Span, write func(*Charge) error) error {
 	var failedAt map[placement.TargetID]uint64 // see [wire.ReserveSpaceRequest]
 	for failures := 0; ; {
 		c, err := p.await(ctx, locate, failedAt)
@@ -104,7 +104,7 @@ func (p *Pool) Spend(ctx context.Context, locate func() placement.Span, write fu
 
 // await polls until all targets of a write have admitted it.
 func (p *Pool) await(
-	ctx context.Context, locate func() placement.Span, failedAt map[placement.TargetID]uint64,
+	ctx context.Context, locate func() []placement.Span, failedAt map[placement.TargetID]uint64,
 ) (*Charge, error) {
 	delays := backoff.Exponential{Min: minPollDelay, Max: maxPollDelay}
 	for r := route.NewRetry(p.cluster.Timeout); ; {
@@ -174,17 +174,21 @@ func (p *Pool) charge(
 	return nil, failed, err
 }
 
-// measure returns the bytes of s that each target serves.
-func measure(m *placement.Map, s placement.Span) map[placement.TargetID]int64 {
+// measure returns the bytes of spans that each target serves.
+func measure(m *placement.Map, spans []placement.Span) map[placement.TargetID]int64 {
 	needs := map[placement.TargetID]int64{}
-	chunk := int64(s.Layout.ChunkBytes)
-	for off := s.Off; off < s.End; {
-		n := min(chunk-off%chunk, s.End-off)
-		chain, _ := m.Locate(s.Layout, s.Ino, uint64(off/chunk)) // without a chain, the write itself waits or fails
-		for _, target := range chain.Serving {
-			needs[target] += n
+	for _, s := range spans {
+		chunk := int64(s.Layout.ChunkBytes)
+		for off := s.Off; off < s.End; {
+			n := min(chunk-off%chunk, s.End-off)
+
+			// Without a chain, the write itself waits or fails.
+			chain, _ := m.Locate(s.Layout, s.Ino, uint64(off/chunk))
+			for _, target := range chain.Serving {
+				needs[target] += n
+			}
+			off += n
 		}
-		off += n
 	}
 	return needs
 }

@@ -19,8 +19,13 @@ import (
 
 const writeBytes = 4096
 
-func locate() placement.Span {
-	return placement.Span{Ino: 2, Layout: placement.Layout{ChunkBytes: 1 << 20, Replicas: 1}, End: writeBytes}
+// locate returns a write in two parts, so that a pool which charges for only one would fail the tests.
+func locate() []placement.Span {
+	layout := placement.Layout{ChunkBytes: 1 << 20, Replicas: 1}
+	return []placement.Span{
+		{Ino: 2, Layout: layout, End: writeBytes / 2},
+		{Ino: 2, Layout: layout, Off: 1 << 20, End: 1<<20 + writeBytes/2},
+	}
 }
 
 func newPool(t *testing.T, serve func(*wire.ReserveSpaceRequest) wire.ReserveSpaceReply) *Pool {
