@@ -164,6 +164,7 @@ func runResize(o *round, r *rand.Rand) contentCheck {
 	}
 	var want []byte
 	var steps []string
+	var changes []resizeChange
 	for range 2 * stepsPerWriter {
 		o.sleep(r)
 		i := r.IntN(len(files))
@@ -174,10 +175,12 @@ func runResize(o *round, r *rand.Rand) contentCheck {
 		if r.IntN(3) == 0 {
 			steps = append(steps, fmt.Sprintf("%v: file %d truncates to %d", o.s.now(), i, off))
 			want = want[:off]
+			changes = append(changes, resizeChange{off: off})
 			err = files[i].Truncate(int64(off))
 		} else {
 			steps = append(steps, fmt.Sprintf("%v: file %d writes %v", o.s.now(), i, decodeFragments(p, int64(off))))
 			copy(want[off:], p)
+			changes = append(changes, resizeChange{off: off, data: p, unsyncedBy: files[i]})
 			_, err = files[i].WriteAt(p, int64(off))
 		}
 		if !o.ok(err) {
@@ -186,17 +189,29 @@ func runResize(o *round, r *rand.Rand) contentCheck {
 			continue
 		}
 		reader := files[r.IntN(len(files))]
-		err = o.compare(reader, want)
+		got, err := o.compare(reader, want)
 
 		// As in recordFlush, a buffered write may be missing if its fsync fails, for example on a full disk. It may
 		// be late only if it was stranded.
 		if _, buffers := reader.(*bufferedFile); err != nil && buffers {
 			isStranded := o.mayBeStranded(o.span.start)
-			if !o.syncAll(files) {
+			failed := slices.DeleteFunc(slices.Clone(files), func(f file) bool { return o.ok(f.Sync()) })
+			if o.lostAt() != forever {
 				return nil
 			}
+			suspects := failed
 			if isStranded {
-				err = o.compare(reader, want)
+				suspects = files
+			}
+			if cause := checkMissingWrites(got, changes, suspects); cause != nil {
+				err = fmt.Errorf("%w\nmissing writes do not explain this: %w", err, cause)
+			} else if len(failed) > 0 {
+				return nil
+			} else {
+				for i := range changes {
+					changes[i].unsyncedBy = nil
+				}
+				_, err = o.compare(reader, want)
 			}
 		}
 		if err != nil {
@@ -209,11 +224,63 @@ func runResize(o *round, r *rand.Rand) contentCheck {
 	return expectContents(want)
 }
 
-// compare returns an error if f can be read and differs from want.
-func (o *round) compare(f file, want []byte) error {
+// compare returns the contents of f, and an error if they can be read and differ from want.
+func (o *round) compare(f file, want []byte) ([]byte, error) {
 	start := o.s.now()
 	if data, err := readFrom(f, 0); o.ok(err) && o.lostAt() == forever {
-		return expectContents(want)(data, span{start, o.s.now()})
+		return data, expectContents(want)(data, span{start, o.s.now()})
+	}
+	return nil, nil
+}
+
+// resizeChange is a successful write or truncation of runResize.
+type resizeChange struct {
+	off        int
+	data       []byte // nil for a truncation to off
+	unsyncedBy file   // the file that has written data, until its fsync succeeds
+}
+
+// checkMissingWrites returns an error unless got results from changes, less some unsynced writes through suspects. A
+// flush can fail halfway, so any part of such a write may be missing.
+func checkMissingWrites(got []byte, changes []resizeChange, suspects []file) error {
+	// Only the writes since the last truncation affect the size.
+	minSize := 0
+	endsInSuspect := false
+	for _, c := range slices.Backward(changes) {
+		end := c.off + len(c.data)
+		if slices.Contains(suspects, c.unsyncedBy) {
+			endsInSuspect = endsInSuspect || c.off < len(got) && len(got) <= end
+		} else {
+			minSize = max(minSize, end)
+		}
+		if c.data == nil {
+			break
+		}
+	}
+	if len(got) < minSize || len(got) > minSize && !endsInSuspect || len(got)%wordBytes != 0 {
+		return fmt.Errorf("the size is %d", len(got))
+	}
+
+	// A word has the value of its last change, or of an earlier one if all later ones may be missing.
+	for off := 0; off < len(got); off += wordBytes {
+		word := got[off : off+wordBytes]
+		want := make([]byte, wordBytes)
+		for _, c := range slices.Backward(changes) {
+			if off < c.off || c.data != nil && off >= c.off+len(c.data) {
+				continue
+			}
+			if c.data == nil {
+				break
+			}
+			written := c.data[off-c.off:][:wordBytes]
+			if slices.Equal(word, written) || !slices.Contains(suspects, c.unsyncedBy) {
+				want = written
+				break
+			}
+		}
+		if !slices.Equal(word, want) {
+			return fmt.Errorf("offset %d has %v", off, decodeFragments(word, int64(off)))
+		}
 	}
 	return nil
 }
