@@ -58,17 +58,18 @@ func appendRun(list []run, r run) []run {
 
 // chunk is the in-memory state of a chunk. BenchmarkOpen and BenchmarkScaleStore measure its size.
 type chunk struct {
-	mu      sync.Mutex         // guards the other fields
-	exists  bool               // false before the first commit and after the removal
-	sectors uint32             // number of allocated sectors, including checksum blocks
-	version uint64             // from the Stamp of the last mutation
-	history *chunkmeta.History // nil if floor and written stand for it; use loadHistory
-	floor   uint64             // History.Floor of an idle chunk, otherwise 0
-	written int64              // History.Written.End of an idle chunk, in bytes
-	mtime   posix.Time
-	length  int64    // bytes, including holes
-	runs    []run    // sorted; the checksum blocks come last
-	sums    []uint32 // CRC-32C of each sector of the runs that are not spilled, in order
+	mu         sync.Mutex         // guards the other fields
+	exists     bool               // false before the first commit and after the removal
+	sectors    uint32             // number of allocated sectors, including checksum blocks
+	version    uint64             // from the Stamp of the last mutation
+	history    *chunkmeta.History // nil if the next three fields stand for it; use loadHistory
+	floor      uint64             // History.Floor of an idle chunk, otherwise 0
+	written    int64              // History.Written.End of an idle chunk, in bytes
+	generation uint64             // History.Generation of an idle chunk
+	mtime      posix.Time
+	length     int64    // bytes, including holes
+	runs       []run    // sorted; the checksum blocks come last
+	sums       []uint32 // CRC-32C of each sector of the runs that are not spilled, in order
 }
 
 func (c *chunk) info(id chunkmeta.ID) chunkmeta.Info {
@@ -160,16 +161,18 @@ func (c *chunk) reset() {
 	c.storeHistory(nil)
 }
 
-// storeHistory sets the history. Once its requests have expired, a history usually consists of just two numbers.
+// storeHistory sets the history. Once its requests have expired, a history usually consists of just three numbers.
 // They are stored inline, which saves an allocation for each idle chunk.
 func (c *chunk) storeHistory(h *chunkmeta.History) {
 	c.history = h
 	c.floor = 0
 	c.written = 0
+	c.generation = 0
 	if h != nil && h.Floor != 0 && len(h.Requests) == 0 && len(h.Written.OutOfOrder) == 0 {
 		c.history = nil
 		c.floor = h.Floor
 		c.written = h.Written.End
+		c.generation = h.Generation
 	}
 }
 
@@ -177,7 +180,7 @@ func (c *chunk) loadHistory() *chunkmeta.History {
 	if c.floor == 0 {
 		return c.history
 	}
-	return &chunkmeta.History{Floor: c.floor, Written: chunkmeta.Written{End: c.written}}
+	return &chunkmeta.History{Floor: c.floor, Written: chunkmeta.Written{End: c.written}, Generation: c.generation}
 }
 
 func (c *chunk) setAttributes(r *record) {

@@ -264,7 +264,7 @@ func TestOpenRejectsInvalidDirectory(t *testing.T) {
 	for _, tt := range []struct {
 		name, file, content, want string
 	}{
-		{"newer format", formatName, "benchfs chunk store 3\n", "this version reads only"},
+		{"newer format", formatName, "benchfs chunk store 4\n", "this version reads only"},
 		{"data without a format", "data-00000", "x", "format is missing"},
 		{"missing log", formatName, format, "no checkpoint"},
 	} {

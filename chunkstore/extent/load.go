@@ -17,7 +17,7 @@ import (
 
 const (
 	formatName = "format"
-	format     = "benchfs chunk store 2\n"
+	format     = "benchfs chunk store 3\n"
 )
 
 // ErrCorruptStore is wrapped by the error from [Open] if the store's files are corrupt or missing. A gap among the

@@ -38,7 +38,9 @@ func (h *Handle) tryExtend(ctx context.Context, size int64) (done bool, err erro
 	}
 	accounted := h.account.BeginUnlimited()
 	extend := func(m *mutation) error {
-		done = size >= m.start.EOF && h.queueExtension(ctx, m, size)
+		// A synchronous truncation waits until the old data is gone.
+		revealsOldData := size > 0 && locked(m.w, m.w.state.MayHaveOldData)
+		done = size >= m.start.EOF && !revealsOldData && h.queueExtension(ctx, m, size)
 		return nil
 	}
 

@@ -211,8 +211,8 @@ func (c *applier) openExisting(n *inode, read, write, truncate, gated bool) comm
 	}
 	n = c.inodes.edit(n.Ino)
 
-	// Look before truncating. The leader finishes this command's own fence before it responds, so only an earlier
-	// one has to withhold the delegation.
+	// Look before truncating. This command's own fence is deferred, or the leader finishes it before it responds. So
+	// only an earlier one has to withhold the delegation.
 	_, fencing := c.fences.Get(fence{ino: n.Ino})
 	if truncate {
 		// Any delegation would have blocked the command, except one that the command itself returns.
@@ -224,6 +224,9 @@ func (c *applier) openExisting(n *inode, read, write, truncate, gated bool) comm
 		// A delegation in the response saves the first write a commit. It is exclusive, so it needs the other
 		// writers to have none: either there are no others, or the truncation has recalled theirs.
 		mayWrite := !gated && !fencing && !n.Released
+		if truncate && mayWrite && !c.hasOtherWriter(n.Ino) {
+			c.deferFence(n)
+		}
 		r = c.openWriter(n, false, mayWrite && (truncate || !c.hasOtherWriter(n.Ino)))
 	}
 	if truncate {

@@ -201,8 +201,8 @@ func (s *State) FindCacheRight(session uint64, a *posix.Attr) CacheRight {
 // isSettledFor reports whether only session's own writes can be missing from the attributes of a file.
 func (t *tables) isSettledFor(session uint64, ino posix.Ino) bool {
 	n := t.inodes.get(ino)
-	_, fencing := t.fences.Get(fence{ino: ino})
-	settled := n != nil && !fencing && n.flags&blocksStale == 0
+	f, fencing := t.fences.Get(fence{ino: ino})
+	settled := n != nil && (!fencing || f.isDeferred(n)) && n.flags&blocksStale == 0
 	t.scanGrants(ino, withGrant, func(w writer) {
 		settled = settled && (w.session == session || w.grant.ID == 0) && w.lost.id == 0
 	})

@@ -15,11 +15,15 @@ import (
 const maxWorkItems = 10_000
 
 // fence is a change of a file's generation that the targets have not confirmed yet. No session can
-// write to the file until they have.
+// write to the file until they have, except the one for which the fence is deferred.
 type fence struct {
 	ino      posix.Ino
 	off, end int64 // byte range whose chains must confirm
 	recover  bool  // extend the file to the data found, instead of discarding the data past EOF
+
+	// emptiedIn is the generation in which the fence was deferred, or 0. The file may have got new data in that
+	// generation, which the fence must tell from the old. See docs/decisions/0076-truncate-with-one-commit.md.
+	emptiedIn uint64
 
 	// mtimeAsOf is the lowest writer.mtimeAsOf of the revoked writers. A recovery takes the mtime from the chunks
 	// only if they were modified after it.
@@ -29,6 +33,10 @@ type fence struct {
 	// writers are the sessions whose obsolete writes a target may still accept. Frozen states share the slice.
 	writers []uint64
 }
+
+// isDeferred reports whether f, the fence of n, is still as deferFence has left it. The size of n is then known, and
+// one session may be writing to it.
+func (f *fence) isDeferred(n *inode) bool { return f.emptiedIn != 0 && f.emptiedIn == n.Generation }
 
 func (f *fence) addWriter(session uint64) {
 	if !slices.Contains(f.writers, session) {
@@ -127,6 +135,26 @@ func (c *applier) truncate(n *inode, size int64) {
 	c.updateWriting(n)
 }
 
+// deferFence must come between the truncation of n by an open, and the write delegation of that open. If that is
+// safe, it lets the writer start before the truncation has reached the targets.
+func (c *applier) deferFence(n *inode) {
+	f, pending := c.fences.Get(fence{ino: n.Ino})
+
+	// The writer's first request empties the only chunk that its delegation covers. Any further chunks would keep their
+	// space meanwhile, and the writer would soon wait for the fence anyway, to get a larger delegation.
+	if !pending || f.end > n.endOfChunks(1) {
+		return
+	}
+
+	// The record of a loss must be removed after the old data, and before the file can have new data in its range.
+	if _, hasLoss := c.findLoss(n.Ino, 0, posix.FileSizeMax); hasLoss {
+		return
+	}
+	n.Generation = command.MarkEmptying(n.Generation)
+	f.emptiedIn = n.Generation
+	c.fences.Set(f)
+}
+
 // truncatedSpan returns the range that may hold data to discard if n is truncated to size.
 func (n *inode) truncatedSpan(size int64) placement.Span {
 	s := n.dataSpan()
@@ -138,12 +166,14 @@ func (n *inode) truncatedSpan(size int64) placement.Span {
 // revokeGrants ends all write delegations on n without their holders' cooperation, and fences the
 // range they covered. recover must be set unless all acknowledged writes have been reported.
 func (c *applier) revokeGrants(n *inode, recover bool) {
-	// Delegations and a pending fence coexist only after an open with O_TRUNC, whose delegation the leader does not
-	// hand out until the fence has finished. Nothing has been written under it, so there is no size to recover, and
-	// the pending fence stays a truncation.
+	// Delegations and a pending fence coexist only after an open with O_TRUNC. If the fence is deferred, the
+	// targets may have either the old data or the new, and emptiedIn keeps the recovery from counting the old.
+	// Otherwise the leader has not handed the delegation out, so the fence stays a truncation.
 	f, pending := c.fences.Get(fence{ino: n.Ino})
-	if !pending {
-		f = fence{ino: n.Ino, recover: recover, mtimeAsOf: n.Ctime}
+	if !pending || f.isDeferred(n) {
+		f.ino = n.Ino
+		f.recover = recover
+		f.mtimeAsOf = n.Ctime
 	}
 
 	// A delegation has no lower bound, so a fence that began at a truncation's offset must now start at 0.
@@ -218,6 +248,14 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 	// A member that has joined or taken over a chain meanwhile may have missed the truncation, or hold other data.
 	if c.cluster.ChangedSince(n.span(f.off, f.end), m.Epoch) {
 		return fail(syscall.EAGAIN)
+	}
+
+	// The writer may be at work, so none of the steps below apply, which all take the size for final.
+	if f.isDeferred(n) {
+		c.fences.Delete(f)
+		c.bumpVersion(n).Unfenced = true
+		c.updateWriting(n)
+		return command.Result{}
 	}
 
 	// A recovery takes the size and mtime that the revoked writers never reported. A truncation has discarded

@@ -255,6 +255,7 @@ func codeFence(c *codec.Coder, t *fence) {
 	c.Bool(&t.recover)
 	codec.Int(c, &t.mtimeAsOf)
 	codec.Slice(c, &t.writers, codec.Uint[uint64])
+	codec.Uint(c, &t.emptiedIn)
 }
 
 func codeDelegation(c *codec.Coder, x *Delegation) {

@@ -63,7 +63,9 @@ func (s *State) AdoptCluster(current *State, holders *Holders) {
 	t := writeLock(s)
 	defer s.mu.Unlock()
 	t.courtesy.Clear() // the dump does not show who has held these locks since
-	t.version = max(t.version, live.version)
+
+	// Generations are versions, and chunks remember in which they were written, even if that was after the dump.
+	t.version = max(t.version, live.version) + versionGap
 	for _, r := range revoked { // an old dump must not make a certificate valid again
 		t.revokedCerts.Set(r)
 	}

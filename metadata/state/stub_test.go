@@ -44,6 +44,7 @@ type stubModel struct {
 
 	want    string                // what programs have written last
 	chunks  string                // what the targets have
+	written uint64                // the generation in which they got that
 	copies  []command.ReleaseFile // that a drain has made
 	fetches []*modelFetch         // also obsolete ones
 	hosts   [2]*client
@@ -92,6 +93,10 @@ func (m *stubModel) runProgram(i int) {
 
 // modify changes a part of the file, so the chunks must have the rest.
 func (m *stubModel) modify() {
+	generation := m.stat(m.t, m.ino).Generation
+	if command.IsEmptying(generation) && m.written != generation {
+		m.chunks = ""
+	}
 	if m.chunks != m.want {
 		m.t.Fatalf("a change of %q is applied to chunks with %q", m.want, m.chunks)
 	}
@@ -100,6 +105,7 @@ func (m *stubModel) modify() {
 	if m.want != "" || len(m.FileStatus(m.ino).Holders) > 0 {
 		m.want = fmt.Sprint("write ", m.index)
 		m.chunks = m.want
+		m.written = generation
 	}
 }
 
@@ -164,7 +170,8 @@ func (m *stubModel) runFence() {
 		return
 	}
 
-	if !f.Recover && (f.Attr.Released || f.Attr.Size == 0) {
+	truncatesAll := !f.Recover && !f.IsFenceDeferred() && (f.Attr.Released || f.Attr.Size == 0)
+	if truncatesAll || f.EmptiedIn != 0 && f.EmptiedIn != m.written {
 		m.chunks = ""
 	}
 	m.finishFence(m.ino, int64(min(len(m.chunks), 1))*stubbedSize)

@@ -234,6 +234,48 @@ func TestTruncate(t *testing.T) {
 	}
 }
 
+// reopenWithTruncation gives a new file size bytes, closes it, and opens it with O_TRUNC.
+func (c *client) reopenWithTruncation(name string, size int64) command.Result {
+	f := c.must(&command.Create{At: root(name), Write: true}).Attr.Ino
+	c.report(command.WriteReport{Ino: f, Modified: true, End: size, Closes: 1})
+	return c.must(&command.OpenWrite{At: root(name), Truncate: true})
+}
+
+func TestDeferredFence(t *testing.T) {
+	m := newMachine()
+	c := newClient(t, m)
+	r := c.reopenWithTruncation("f", 5000)
+	f := r.Attr.Ino
+	if st := m.FileStatus(f); !st.IsFenceDeferred() || !command.IsEmptying(r.Grant.Generation) {
+		t.Fatalf("the fence is not deferred: %+v", st)
+	}
+
+	// Both would reveal old data.
+	c.wantBlocked(t, &command.AcquireWrite{Ino: f, End: 2 * r.Grant.Limit})
+	c.wantBlocked(t, &command.SetAttr{At: root("f"), Mask: command.SetSize, Size: 100})
+
+	before := c.report(command.WriteReport{Ino: f, Generation: r.Grant.Generation, Modified: true, End: 70})
+	m.finishFence(f, 5000)
+	if a := m.stat(t, f); a.Size != 70 || a.DataVersion != before.DataVersion || m.HasFence(f) {
+		t.Errorf("after the fence: %+v", a)
+	}
+
+	large := c.reopenWithTruncation("large", r.Grant.Limit+1)
+	if st := m.FileStatus(large.Attr.Ino); st.Fence == nil || st.IsFenceDeferred() {
+		t.Errorf("the fence of two chunks: %+v", st)
+	}
+}
+
+func TestWriterDiesUnderDeferredFence(t *testing.T) {
+	m := newMachine()
+	dead := newClient(t, m)
+	r := dead.reopenWithTruncation("f", 5000)
+	m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{dead.Session}})
+	if st := m.FileStatus(r.Attr.Ino); !st.Recover || st.IsFenceDeferred() || st.EmptiedIn != r.Grant.Generation {
+		t.Errorf("the fence must recover the new data, and only that: %+v", st)
+	}
+}
+
 // TestTruncateUnderWriter covers writes that precede a truncation but are reported after it.
 func TestTruncateUnderWriter(t *testing.T) {
 	m := newMachine()

@@ -7,6 +7,7 @@ import (
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
+	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -51,6 +52,14 @@ func (s *Server) fenceFile(ctx context.Context, r *wire.FenceFileRequest) (*wire
 		return nil, err
 	}
 	defer t.fences.exit(r.Ino)
+
+	// The fence of a file of one chunk was deferred, and its writer may not have reached that chunk.
+	if r.EmptiedIn != 0 && r.Groups.Has(r.Layout.Slot(r.Ino, 0)) {
+		first := wire.ChunkAddr{Target: t.ID(), Epoch: r.Epoch, Chunk: chunkmeta.ID{Ino: r.Ino}, Layout: r.Layout}
+		if err := t.emptyIfOld(ctx, &first, r.EmptiedIn, r.Token); err != nil {
+			return nil, t.changeError(err)
+		}
+	}
 
 	// Older writes have now ended, and no more can start, so none can add data behind the walk below.
 	chunk := int64(r.Layout.ChunkBytes)
@@ -103,6 +112,35 @@ func (s *Server) fenceFile(ctx context.Context, r *wire.FenceFileRequest) (*wire
 		return reply, chunkError(err)
 	}
 	return reply, t.changeError(t.Store().Sync(ctx))
+}
+
+// emptyIfOld empties a chunk if its data is from before generation, in which its file was emptied. It must be called
+// inside the file's fence, by a request with the given token.
+func (t *target) emptyIfOld(ctx context.Context, at *wire.ChunkAddr, generation, token uint64) error {
+	if isOld, err := t.hasOldData(ctx, at.Chunk, generation); !isOld {
+		return err
+	}
+
+	// Several requests of the generation may have seen the old data. The first to empty the chunk goes on to write, so
+	// the others must look again, and must not let it pass between that look and their truncation.
+	unlock, err := t.emptying.Lock(ctx, at.Chunk, true)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	if isOld, err := t.hasOldData(ctx, at.Chunk, generation); !isOld {
+		return err
+	}
+	t.shadows.preserve(at.Chunk, token)
+	return t.Mutate(ctx, at, chunkmeta.RequestID{}, wire.ChangeTruncate, 0, 0, nil)
+}
+
+func (t *target) hasOldData(ctx context.Context, id chunkmeta.ID, generation uint64) (bool, error) {
+	info, err := t.Store().Stat(ctx, id)
+	if errors.Is(err, chunkstore.ErrNotFound) {
+		return false, nil
+	}
+	return err == nil && info.Length > 0 && !info.History.IsOfGeneration(generation), err
 }
 
 // maxOutOfOrder limits the ranges in a response. The leader asks again if it needs more.
@@ -175,6 +213,13 @@ func (s *Server) mutateFenced(
 			defer endWrite()
 			if !s.hasLease(t) || failAdmitted.Pass() != nil {
 				return nil, wire.Busy("node lease expired: no contact with the metadata leader")
+			}
+		}
+
+		// The truncation that has begun this generation may not have been carried out yet.
+		if command.IsEmptying(token) {
+			if err := t.emptyIfOld(ctx, at, token, token); err != nil {
+				return t.mutationReply(err)
 			}
 		}
 

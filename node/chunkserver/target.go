@@ -16,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/chunkstore/extent"
 	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/base/vfs"
+	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/node/cluster"
 	"github.com/benchfs/benchfs/node/replication"
@@ -50,6 +51,7 @@ type target struct {
 	calls        rpc.CallSet
 	fences       fenceTable
 	lockedWrites lockedWrites
+	emptying     rpc.KeyLocks[chunkmeta.ID] // see emptyIfOld
 	shadows      *shadowTable
 
 	lending        sync.RWMutex // read-locked while credit is granted; precedes creditMu

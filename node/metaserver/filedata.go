@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -22,6 +23,8 @@ const (
 	maxParallelFiles = 64              // per listing or background job; overlaps the waits without flooding the targets
 	countTimeout     = 2 * time.Second // st_blocks is not worth waiting for a failover
 )
+
+var beforeFences = failpoint.New("meta.fences.before-finish")
 
 var errNoReplica = errors.New("its data has no online replica")
 
@@ -76,7 +79,7 @@ func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*comm
 	// recovered from one of them, it could otherwise show the old size with no sign that the data is gone.
 	// A size recovery destroys nothing. If a chain is offline, the fence cannot finish anyway, so there is no point
 	// in waiting for its members.
-	if !f.Recover && m.Available(span) {
+	if destroys := !f.Recover || f.EmptiedIn != 0; destroys && m.Available(span) {
 		if err := d.meta.AwaitReplication(ctx, m, m.Members(span)); err != nil {
 			return nil, err
 		}
@@ -140,20 +143,30 @@ func (d *fileData) fenceHeads(ctx context.Context, m *placement.Map, f *state.Fi
 		size = 0
 	}
 
+	// The token is above that of all earlier writers, and below the generation that new ones will use. So once they
+	// write, a late copy of the request is itself fenced, and cannot truncate their data.
+	token := f.Attr.Generation - 1
+	truncates := !f.Recover
+
+	// A deferred fence runs beside its writer, and so needs that writer's token. It discards only the data of other
+	// generations, which makes a late copy harmless too.
+	if f.IsFenceDeferred() {
+		token = f.Attr.Generation
+		truncates = false
+	}
+
 	for {
 		found, err := queryHeads(m, *f.Fence, func(r wire.FileChunks) (*wire.FileExtentReply, error) {
-			// The token is above that of all earlier writers, and below the generation that new ones will use. So
-			// once they write, a late copy of this request is itself fenced, and cannot truncate their data.
 			req := &wire.FenceFileRequest{
-				FileChunks: r, Token: f.Attr.Generation - 1, Size: size, Truncate: !f.Recover, Verify: f.Verify,
-				Sync: true,
+				FileChunks: r, Token: token, Size: size, Truncate: truncates, Verify: f.Verify, Sync: true,
+				EmptiedIn: f.EmptiedIn,
 			}
 			return rpc.Call(ctx, d.rpc, m.Addr(r.Target), wire.FenceFile, req)
 		})
 
 		// Stop if this round has found no more contiguous data, which means a gap, or has reached the end of all
 		// data.
-		if err != nil || found.Written.End <= size || found.Written.End >= found.End {
+		if err != nil || !f.Recover || found.Written.End <= size || found.Written.End >= found.End {
 			return found, err
 		}
 		size = found.Written.End
@@ -218,9 +231,12 @@ func (d *fileData) countBlocks(ctx context.Context, span placement.Span) (int64,
 	return sum.Bytes / 512, err
 }
 
-// finishFences completes the fences left pending by ended sessions, failed requests or a former
+// finishFences completes the fences that were deferred, or left pending by ended sessions, failed requests or a former
 // leader.
 func (d *fileData) finishFences(ctx context.Context) error {
+	if err := beforeFences.Pass(); err != nil {
+		return err
+	}
 	return d.forListed(ctx, (*state.State).PendingFences, d.finishFence)
 }
 

@@ -112,7 +112,9 @@ func (l *leader) reclaimSpace(ctx context.Context, _ *wire.Empty) (*wire.Empty, 
 	// The pass is needed even if we have broken nothing: another request may just have done so, or a snapshot has
 	// ended.
 	_, err = l.gc.collectDeleted(ctx)
-	return &wire.Empty{}, err
+
+	// A file whose fence is deferred keeps its old data until its writer stores anything.
+	return &wire.Empty{}, errors.Join(err, l.data.finishFences(ctx))
 }
 
 // collectDeleted makes one pass over the deleted files, and returns how many it has skipped.

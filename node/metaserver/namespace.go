@@ -11,8 +11,10 @@ import (
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/node/metaserver/caps"
+	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -113,13 +115,6 @@ func (l *leader) finishMutation(
 		l.sessions.touch(res.Session, time.Now())
 	}
 
-	// The truncated data must be gone from the targets before the caller continues, since reads go straight there.
-	if res.FencePending {
-		if err := l.data.finishFence(ctx, res.Attr.Ino); err != nil {
-			return nil, err
-		}
-	}
-
 	// A session that ends itself has stopped using its cache, so others need not wait for its lease.
 	if k == command.KindSessionEnd {
 		l.caps.End(e.Session)
@@ -135,11 +130,21 @@ func (l *leader) finishMutation(
 		return nil, err
 	}
 
-	// The committed attributes lack what other writers have not reported. A new file has no other writers, and the
-	// caller of AcquireWrite needs no attributes. An open must have the exact size, on which I/O depends, but not
-	// the block count. The generation that BeginFetch returns is its token, and must not be replaced by a later one.
+	// This follows the revocations, with which mounts report the files that they have opened from their caches.
+	isDeferred := false
+	if res.FencePending {
+		isDeferred, err = l.finishOrDeferFence(ctx, e.Session, &res)
+		if err != nil {
+			return nil, err
+		}
+	}
+
+	// The committed attributes lack what other writers have not reported. A file that is new or has a deferred fence
+	// has no other writers, and the caller of AcquireWrite needs no attributes. An open must have the exact size, on
+	// which I/O depends, but not the block count. The generation that BeginFetch returns is its token, and must not be
+	// replaced by a later one.
 	opens := k == command.KindCreate || k == command.KindOpenWrite
-	if !res.Created && k != command.KindAcquireWrite && k != command.KindBeginFetch {
+	if !res.Created && !isDeferred && k != command.KindAcquireWrite && k != command.KindBeginFetch {
 		err := l.refreshAttr(ctx, e.Session, &reply.Attr, wire.AttrOptions{Exact: opens, SkipBlocks: opens})
 		if err != nil {
 			return nil, err
@@ -149,6 +154,34 @@ func (l *leader) finishMutation(
 	// This comes last, so that the capabilities are granted on the newest state.
 	reply.Lookups = l.lookUpAffected(ctx, e)
 	return reply, nil
+}
+
+// finishOrDeferFence follows a truncation by session, whose result is res. It finishes the file's fence, unless that can
+// be left to the background job.
+func (l *leader) finishOrDeferFence(ctx context.Context, session uint64, res *command.Result) (isDeferred bool, _ error) {
+	ino := res.Attr.Ino
+	f, err := metadata.ReadLocal(l.cfg.Meta, func(s *state.State) state.FileStatus { return s.FileStatus(ino) })
+	if err != nil {
+		return false, err
+	}
+
+	// A reader goes straight to the targets, and must not find the old data there once the truncation has returned. One
+	// that opens the file from now on asks for its size, which finishes the fence.
+	mayHaveReaders := l.sessions.mayLackOpens(time.Now()) || l.caps.MayBeOpen(ino, res.Attr.Version, session)
+	if mayHaveReaders || !f.IsFenceDeferred() || f.EmptiedIn != res.Grant.Generation {
+		return false, l.data.finishFence(ctx, ino)
+	}
+
+	// The writer's first request will destroy the old data, so the nodes need a record of the command now; see
+	// fenceTargets.
+	if err := rpc.Park(ctx); err != nil {
+		return false, err
+	}
+	m := l.cfg.Meta.Map()
+	if err := l.cfg.Meta.AwaitReplication(ctx, m, m.Members(*f.Fence)); err != nil {
+		return false, wire.Busy("truncate inode %d: %v", ino, err)
+	}
+	return true, nil
 }
 
 // lookup resolves a path, and optionally opens the file for reading and grants capabilities.

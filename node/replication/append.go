@@ -59,7 +59,9 @@ func (t *Target) placeAppend(ctx context.Context, at *wire.ChunkAddr, mut *mutat
 	}
 	id := mut.request
 	id.AppendedAt = mut.off
-	mut.history = &chunkmeta.History{Requests: []chunkmeta.RequestID{id}, Written: mut.describeWrite()}
+	mut.history = &chunkmeta.History{
+		Requests: []chunkmeta.RequestID{id}, Written: mut.describeWrite(), Generation: mut.token,
+	}
 	mut.onPlaced(mut.off)
 	return nil
 }

@@ -176,7 +176,7 @@ func (g *appendGroup) merge(chunk *chunkmeta.Info, chunkBytes int64) mutation {
 	write := *g.appends[0]
 	write.off = chunk.Length
 	write.body = nil
-	write.history = &chunkmeta.History{}
+	write.history = &chunkmeta.History{Generation: write.token}
 
 	// The write gets its offset here. With onPlaced it would count as an append, and be placed again.
 	write.onPlaced = nil

@@ -412,6 +412,7 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, mut mutation) e
 		if mut.kind == wire.ChangeWrite {
 			// If the writer dies before it reports, the file's size is recovered from this record.
 			mut.history.Written = mut.describeWrite()
+			mut.history.Generation = mut.token
 		}
 	}
 

@@ -422,6 +422,9 @@ type FenceFileRequest struct {
 	Truncate bool
 	Sync     bool              // flush the target afterwards
 	Verify   command.HoleQuery // also list the holes here
+
+	// If EmptiedIn is not 0, the first chunk is emptied first, unless it has been written in this generation.
+	EmptiedIn uint64
 }
 
 // Code implements [codec.Message].
@@ -431,6 +434,7 @@ func (m *FenceFileRequest) Code(c *codec.Coder) {
 	codec.Int(c, &m.Size)
 	c.Bits(&m.Truncate, &m.Sync)
 	m.Verify.Code(c)
+	codec.Uint(c, &m.EmptiedIn)
 }
 
 // FindUndoneRequest asks a chain head which overwrites of a fenced file it does not have. Only the

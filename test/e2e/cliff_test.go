@@ -24,7 +24,7 @@ var cliffExceptions = map[string]struct {
 	"setuid":             {2, "only the leader can tell all writers to clear privileges"},
 
 	"write old file":   {3, "the write delegation has ended with the reported close"},
-	"rewrite old file": {3, "discarding reported data begins a new generation"},
+	"rewrite old file": {1, "discarding reported data begins a new generation"},
 	"shrink":           {3, "discarding data begins a new generation"},
 	"truncate by name": {3, "only a handle can resize locally"},
 	"allocate":         {6, "fallocate gets the size and the free space from the leader, and commits the new size"},

@@ -1,6 +1,7 @@
 package chunkmeta
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/benchfs/benchfs/internal/base/codec"
@@ -65,13 +66,19 @@ type History struct {
 	Requests []RequestID // in the order applied
 	Floor    uint64      // requests numbered up to Floor may have been evicted
 	Written  Written
-	replace  bool // Merge replaces the existing history instead of adding to it
+
+	// Generation is the file's generation at the latest client write, or 0. It tells the data that a file has got
+	// after it was emptied from the data that it had before.
+	Generation uint64
+
+	replace bool // Merge replaces the existing history instead of adding to it
 }
 
 // Code implements [codec.Message]. A replacement is marked by a leading zero RequestID.
 func (h *History) Code(c *codec.Coder) {
 	codec.Uint(c, &h.Floor)
 	h.Written.Code(c)
+	codec.Uint(c, &h.Generation)
 	if !c.Decoding() && h.replace {
 		marked := slices.Concat([]RequestID{{}}, h.Requests)
 		codec.Messages(c, &marked)
@@ -132,13 +139,18 @@ func (h *History) FindAppend(id RequestID) (off int64, found bool) {
 	return 0, false
 }
 
+// IsOfGeneration reports whether the latest client write to the chunk was made in the given generation of its file.
+func (h *History) IsOfGeneration(generation uint64) bool {
+	return h != nil && h.Generation == generation
+}
+
 // AsReplacement returns a copy of h that, in a [Stamp], replaces the chunk's history instead of
 // being added to it.
 func (h *History) AsReplacement() *History {
 	if h == nil {
 		return &History{replace: true}
 	}
-	return &History{Requests: h.Requests, Floor: h.Floor, Written: h.Written, replace: true}
+	return &History{Requests: h.Requests, Floor: h.Floor, Written: h.Written, Generation: h.Generation, replace: true}
 }
 
 // Intersect returns the history for a replica with history h while it is being overwritten by a
@@ -147,7 +159,7 @@ func (h *History) AsReplacement() *History {
 func (h *History) Intersect(other *History) *History {
 	h = h.AsReplacement()
 	other = other.AsReplacement()
-	both := &History{Floor: max(h.Floor, other.Floor), Written: h.Written, replace: true}
+	both := &History{Floor: max(h.Floor, other.Floor), Written: h.Written, Generation: h.Generation, replace: true}
 	for _, id := range h.Requests {
 		if other.covers(id) {
 			both.Requests = append(both.Requests, id)
@@ -168,7 +180,7 @@ func (h *History) Intersect(other *History) *History {
 func (h *History) Merge(next *History) *History {
 	switch {
 	case next != nil && next.replace:
-		return &History{Requests: next.Requests, Floor: next.Floor, Written: next.Written}
+		return &History{Requests: next.Requests, Floor: next.Floor, Written: next.Written, Generation: next.Generation}
 	case h == nil:
 		return next
 	case next == nil:
@@ -176,6 +188,7 @@ func (h *History) Merge(next *History) *History {
 	}
 	all := &History{Floor: max(h.Floor, next.Floor), Requests: make([]RequestID, 0, len(h.Requests)+len(next.Requests))}
 	all.Written = h.Written.Merge(next.Written)
+	all.Generation = cmp.Or(next.Generation, h.Generation)
 	for _, id := range h.Requests {
 		if !next.covers(id) {
 			all.Requests = append(all.Requests, id)
@@ -196,7 +209,7 @@ func (h *History) Truncate(length int64) *History {
 	if h == nil || !h.Written.exceeds(length) {
 		return h
 	}
-	return &History{Requests: h.Requests, Floor: h.Floor, Written: h.Written.truncate(length)}
+	return &History{Requests: h.Requests, Floor: h.Floor, Written: h.Written.truncate(length), Generation: h.Generation}
 }
 
 // covers reports whether h contains the request or shows that it will not be retried.
@@ -211,7 +224,7 @@ func (h *History) PruneBefore(start uint64) *History {
 	if h == nil || !slices.ContainsFunc(h.Requests, func(id RequestID) bool { return id.Number < start }) {
 		return h
 	}
-	recent := &History{Floor: h.Floor, Written: h.Written}
+	recent := &History{Floor: h.Floor, Written: h.Written, Generation: h.Generation}
 	for _, id := range h.Requests {
 		if id.Number < start {
 			recent.Floor = max(recent.Floor, id.Number)

@@ -19,13 +19,29 @@ const DeletedToken = math.MaxUint64
 // Generations are even. The odd number below each is the token of the fence that introduces it.
 func NewGeneration(version uint64, held bool) uint64 {
 	if held {
-		return 4*version + 2
+		return version*tokensPerVersion + heldFlag
 	}
-	return 4 * version
+	return version * tokensPerVersion
 }
 
+// A generation is a multiple of tokensPerVersion plus these flags.
+const (
+	emptyingFlag     = 2
+	heldFlag         = 4
+	tokensPerVersion = 8
+)
+
+// MarkEmptying returns a result of [NewGeneration] with the mark of a generation in which the file starts out empty,
+// although a chunk may still have its old data. Whichever request with this token reaches that chunk first empties it.
+func MarkEmptying(generation uint64) uint64 { return generation | emptyingFlag }
+
+// IsEmptying reports whether token is a result of [MarkEmptying]. The token of a fence never is.
+func IsEmptying(token uint64) bool { return token%2 == 0 && token&emptyingFlag != 0 }
+
 // ParseToken returns the arguments of [NewGeneration], given the generation or the token of its fence.
-func ParseToken(token uint64) (version uint64, held bool) { return (token + 1) / 4, (token+1)&2 != 0 }
+func ParseToken(token uint64) (version uint64, held bool) {
+	return (token + 1) / tokensPerVersion, (token+1)&heldFlag != 0
+}
 
 // DataState is what a chunk server needs to know about an inode number.
 type DataState struct {

@@ -41,6 +41,12 @@ func (d *Delegation) EOF() int64 { return max(d.attrs.size, d.attrs.buffered) }
 // StoredSize returns the size without the buffered writes.
 func (d *Delegation) StoredSize() int64 { return d.attrs.size }
 
+// MayHaveOldData reports whether the first chunk may still have its data from before an open with O_TRUNC. The first
+// request that modifies the chunk discards that data, and until then the file must not get a hole.
+func (d *Delegation) MayHaveOldData() bool {
+	return command.IsEmptying(d.grant.Generation) && d.attrs.size == 0
+}
+
 func (a *attributes) startGeneration() {
 	a.end = 0
 	a.committed = 0

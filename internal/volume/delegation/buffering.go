@@ -44,6 +44,9 @@ const (
 	Outdated
 	// Stranded means that the buffer holds writes from an earlier delegation, which may yet have to be discarded.
 	Stranded
+	// Revealing means that the write would leave a hole while [Delegation.MayHaveOldData]. A read of that hole would
+	// not flush the buffer, and would find the old data.
+	Revealing
 )
 
 // Write describes a write, and those of its circumstances that are kept outside the delegation.
@@ -95,6 +98,8 @@ func (d *Delegation) CheckBuffering(m Mutation, w *Write, now time.Time) Verdict
 		return Outdated
 	case w.Stranded:
 		return Stranded
+	case d.MayHaveOldData() && w.Off > d.EOF():
+		return Revealing
 	}
 	return Allowed
 }

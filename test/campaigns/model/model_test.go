@@ -48,6 +48,7 @@ func TestModels(t *testing.T) {
 		{"snapshot", 2, 1, true},
 		{"released", 2, 1, true},
 		{"queue", 5, 2, true},
+		{"emptying", 2, 2, true},
 	}
 	if tier.Is(tier.Long) {
 		searches = append(searches, []search{

@@ -742,6 +742,26 @@ var mutants = []mutant{
 		"./metadata/state", "TestReleasedFileKeepsItsContents",
 	},
 	{
+		"a write does not empty the chunk after O_TRUNC", "node/chunkserver/files.go",
+		"if command.IsEmptying(token) {", "if command.IsEmptying(0) {",
+		"./test/e2e", "TestRewrittenFilesHaveNoOldData",
+	},
+	{
+		"size recovery brings back the data from before O_TRUNC", "node/metaserver/filedata.go",
+		"EmptiedIn: f.EmptiedIn,", "",
+		"./test/e2e", "TestRewrittenFilesHaveNoOldData",
+	},
+	{
+		"an extension reveals the data from before O_TRUNC", "internal/volume/truncate.go",
+		"size > 0 && locked(m.w, m.w.state.MayHaveOldData)", "false",
+		"./test/e2e", "TestRewrittenFilesHaveNoOldData",
+	},
+	{
+		"a fence is deferred although the file has a reader", "node/metaserver/namespace.go",
+		"if mayHaveReaders || ", "if mayHaveReaders && false || ",
+		"./test/e2e", "TestRewriteWaitsForNoFence",
+	},
+	{
 		"a redirection ignores the old stub", "metadata/state/stub.go",
 		"c.findStub(n) == f.Old", "true",
 		"./metadata/state", "TestReleasedFileKeepsItsContents",

@@ -1,0 +1,75 @@
+package chunkserver
+
+import (
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+var emptying = command.MarkEmptying(command.NewGeneration(11, true))
+
+func (f *fixture) newEmptyingWrite(at wire.ChunkAddr, off int64) *wire.WriteChunkRequest {
+	r := f.newWrite(at, off)
+	r.Token = emptying
+	return r
+}
+
+func TestFirstWriteEmptiesChunk(t *testing.T) {
+	withServer(t, func(f *fixture) {
+		at := chunkAt(5, 0)
+		f.write(at, 0, "the old data")
+		f.want(errOf(f.send(f.newEmptyingWrite(at, 2), "a")), nil)
+		f.wantData(at, "\x00\x00a")
+		f.wantSnapshot(at, 10, "the old data")
+
+		// The chunk remembers its generation on disk.
+		f.stop()
+		f.start()
+		f.want(errOf(f.send(f.newEmptyingWrite(at, 0), "b")), nil)
+		f.wantData(at, "b\x00a")
+	})
+}
+
+func TestConcurrentWritesEmptyChunkOnce(t *testing.T) {
+	withServer(t, func(f *fixture) {
+		const writes = 16
+		for index := range uint64(100) {
+			at := chunkAt(5, index)
+			f.write(at, 0, strings.Repeat("o", 2*writes))
+		}
+		for index := range uint64(100) {
+			at := chunkAt(5, index)
+			var all sync.WaitGroup
+			for off := range int64(writes) {
+				r := f.newEmptyingWrite(at, off)
+				r.RequestID.OldestPending = 0
+				all.Go(func() { f.want(errOf(f.send(r, "n")), nil) })
+			}
+			all.Wait()
+			f.wantData(at, strings.Repeat("n", writes))
+		}
+	})
+}
+
+func TestDeferredFenceKeepsNewData(t *testing.T) {
+	for name, token := range map[string]uint64{"beside the writer": emptying, "recovery": command.NewGeneration(12, true) - 1} {
+		t.Run(name, func(t *testing.T) {
+			withServer(t, func(f *fixture) {
+				untouched, rewritten := chunkAt(5, 0), chunkAt(6, 0)
+				f.write(untouched, 0, "the old data")
+				f.write(rewritten, 0, "the old data")
+				f.want(errOf(f.send(f.newEmptyingWrite(rewritten, 0), "new")), nil)
+
+				for at, want := range map[wire.ChunkAddr]string{untouched: "", rewritten: "new"} {
+					r := &wire.FenceFileRequest{FileChunks: wholeFile(at.Chunk.Ino), Token: token, EmptiedIn: emptying}
+					f.wantEqual(mustCall(f, wire.FenceFile, r).Written.End, int64(len(want)))
+					f.wantData(at, want)
+					f.wantSnapshot(at, 10, "the old data")
+				}
+			})
+		})
+	}
+}
