@@ -55,7 +55,8 @@ func TestConcurrentWritesEmptyChunkOnce(t *testing.T) {
 }
 
 func TestDeferredFenceKeepsNewData(t *testing.T) {
-	for name, token := range map[string]uint64{"beside the writer": emptying, "recovery": command.NewGeneration(12, true) - 1} {
+	tokens := map[string]uint64{"beside the writer": emptying, "recovery": command.NewGeneration(12, true) - 1}
+	for name, token := range tokens {
 		t.Run(name, func(t *testing.T) {
 			withServer(t, func(f *fixture) {
 				untouched, rewritten := chunkAt(5, 0), chunkAt(6, 0)

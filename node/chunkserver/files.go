@@ -121,7 +121,7 @@ func (t *target) emptyIfOld(ctx context.Context, at *wire.ChunkAddr, generation,
 		return err
 	}
 
-	// Several requests of the generation may have seen the old data. The first to empty the chunk goes on to write, so
+	// Several requests of the generation may have seen the old data. The first to empty the chunk then writes to it, so
 	// the others must look again, and must not let it pass between that look and their truncation.
 	unlock, err := t.emptying.Lock(ctx, at.Chunk, true)
 	if err != nil {

@@ -156,9 +156,11 @@ func (l *leader) finishMutation(
 	return reply, nil
 }
 
-// finishOrDeferFence follows a truncation by session, whose result is res. It finishes the file's fence, unless that can
-// be left to the background job.
-func (l *leader) finishOrDeferFence(ctx context.Context, session uint64, res *command.Result) (isDeferred bool, _ error) {
+// finishOrDeferFence follows a truncation by session, whose result is res. It finishes the file's fence, unless that
+// can be left to the background job.
+func (l *leader) finishOrDeferFence(
+	ctx context.Context, session uint64, res *command.Result,
+) (isDeferred bool, _ error) {
 	ino := res.Attr.Ino
 	f, err := metadata.ReadLocal(l.cfg.Meta, func(s *state.State) state.FileStatus { return s.FileStatus(ino) })
 	if err != nil {

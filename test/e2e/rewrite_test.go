@@ -90,7 +90,7 @@ func rewriteAtRandom(t *testing.T, name string, seed uint64) (seen []string) {
 	return seen
 }
 
-// Files that are rewritten have their new contents and none of the old, whatever happens while their fences are pending.
+// Rewritten files have their new contents and none of the old, whatever happens while their fences are pending.
 func TestRewrittenFilesHaveNoOldData(t *testing.T) {
 	NeedMount(t)
 	t.Parallel()
