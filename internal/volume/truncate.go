@@ -39,8 +39,8 @@ func (h *Handle) tryExtend(ctx context.Context, size int64) (done bool, err erro
 	accounted := h.account.BeginUnlimited()
 	extend := func(m *mutation) error {
 		// A synchronous truncation waits until the old data is gone.
-		revealsOldData := size > 0 && locked(m.w, m.w.state.MayHaveOldData)
-		done = size >= m.start.EOF && !revealsOldData && h.queueExtension(ctx, m, size)
+		exposesOldData := size > 0 && locked(m.w, m.w.state.MayHaveOldData)
+		done = size >= m.start.EOF && !exposesOldData && h.queueExtension(ctx, m, size)
 		return nil
 	}
 

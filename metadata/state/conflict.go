@@ -21,7 +21,7 @@ type FileStatus struct {
 	Stranded    []Holder          // they have buffered writes, and have had to ask for a new delegation
 	Fence       *placement.Span   // range of the pending fence, or nil
 	Recover     bool              // the size is unknown until the fence has finished
-	EmptiedIn   uint64            // if not 0, the fence also discards the data of all other generations
+	EmptiedIn   uint64            // if not 0, the fence also discards the data of earlier generations
 	Verify      command.HoleQuery // where the fence must look for holes
 	BlocksStale bool              // only the targets know the block count
 	HasWriter   bool              // some session has it open for writing, with or without a delegation

@@ -230,8 +230,8 @@ func (c *applier) openExisting(n *inode, read, write, truncate, gated bool) comm
 		r = c.openWriter(n, false, mayWrite && (truncate || !c.hasOtherWriter(n.Ino)))
 	}
 	if truncate {
-		// This has the leader cut the chunks before it responds. An open that does not truncate need not wait for a
-		// fence.
+		// This has the leader cut the chunks before it responds, unless it can defer that. An open that does not
+		// truncate need not wait for a fence.
 		_, r.FencePending = c.fences.Get(fence{ino: n.Ino})
 	}
 	return r

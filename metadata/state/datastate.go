@@ -36,8 +36,8 @@ func (t *tables) findDataState(ino posix.Ino, n *inode) (d command.DataState) {
 	}
 	d.MinToken = n.Generation
 
-	// The fence itself uses the token just below the generation. Once it has finished, a delayed duplicate of it is
-	// rejected, and cannot truncate what has been written since.
+	// A fence that is not deferred uses the token just below the generation. Once it has finished, a delayed
+	// duplicate of it is rejected, and cannot truncate what has been written since.
 	if _, pending := t.fences.Get(fence{ino: ino}); pending {
 		d.MinToken--
 	}

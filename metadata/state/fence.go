@@ -85,7 +85,7 @@ func (c *applier) advanceGeneration(n *inode) {
 }
 
 // truncate shrinks or extends a file that has no pending fence. Only a queued extension finds a write delegation, which
-// is its sender's.
+// is its sender's. It may also find a deferred fence, whose chunk the sender has emptied by then.
 func (c *applier) truncate(n *inode, size int64) {
 	event := snapmeta.AttrChanged
 	discarded := max(n.Size-size, 0)

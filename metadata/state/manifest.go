@@ -155,8 +155,12 @@ func (c *applier) verifyListed(n *inode, found []FoundChunk) {
 
 	// A writer may not have reported its size by the time of the dump. The file must cover what it had written, or
 	// the loss of that data would pass for a shorter file.
+	//
+	// Under a deferred fence, the manifest may describe the data from before the truncation. Size recovery can tell.
+	pending, _ := c.fences.Get(fence{ino: n.Ino})
+	mayListOldData := pending.emptiedIn != 0
 	for _, m := range listed {
-		if m.Length > 0 {
+		if m.Length > 0 && !mayListOldData {
 			end := min(n.chunkLoss(m.Index, 0, m.Length).end, maxSize)
 			c.setSize(n, max(n.Size, end))
 			c.markHasData(n, end)

@@ -250,7 +250,7 @@ func TestDeferredFence(t *testing.T) {
 		t.Fatalf("the fence is not deferred: %+v", st)
 	}
 
-	// Both would reveal old data.
+	// Both would expose old data.
 	c.wantBlocked(t, &command.AcquireWrite{Ino: f, End: 2 * r.Grant.Limit})
 	c.wantBlocked(t, &command.SetAttr{At: root("f"), Mask: command.SetSize, Size: 100})
 
@@ -273,6 +273,16 @@ func TestWriterDiesUnderDeferredFence(t *testing.T) {
 	m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{dead.Session}})
 	if st := m.FileStatus(r.Attr.Ino); !st.Recover || st.IsFenceDeferred() || st.EmptiedIn != r.Grant.Generation {
 		t.Errorf("the fence must recover the new data, and only that: %+v", st)
+	}
+}
+
+func TestDumpUnderDeferredFence(t *testing.T) {
+	m := newMachine()
+	f := newClient(t, m).reopenWithTruncation("f", 5000).Attr.Ino
+	reveal(m.hidden).manifest.Set(ManifestChunk{Ino: f, Version: 1, Length: 5000})
+	m.VerifyManifest(map[posix.Ino][]FoundChunk{f: {{Version: 1, Length: 5000, Served: true}}})
+	if size := m.stat(t, f).Size; size != 0 {
+		t.Errorf("the file has got the size of its old data, %d", size)
 	}
 }
 

@@ -5,7 +5,9 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -36,12 +38,9 @@ func TestFirstWriteEmptiesChunk(t *testing.T) {
 func TestConcurrentWritesEmptyChunkOnce(t *testing.T) {
 	withServer(t, func(f *fixture) {
 		const writes = 16
-		for index := range uint64(100) {
-			at := chunkAt(5, index)
+		for ino := posix.Ino(5); ino < 105; ino++ {
+			at := chunkAt(ino, 0)
 			f.write(at, 0, strings.Repeat("o", 2*writes))
-		}
-		for index := range uint64(100) {
-			at := chunkAt(5, index)
 			var all sync.WaitGroup
 			for off := range int64(writes) {
 				r := f.newEmptyingWrite(at, off)
@@ -73,4 +72,37 @@ func TestDeferredFenceKeepsNewData(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A write to several ranges is stored in steps, and must not pass for old data in between.
+func TestScatteredWritesEmptyChunkOnce(t *testing.T) {
+	withServer(t, func(f *fixture) {
+		const writes, ranges = 4, 16
+		for ino := posix.Ino(5); ino < 105; ino++ {
+			at := chunkAt(ino, 0)
+			f.write(at, 0, "the old data")
+			var all sync.WaitGroup
+			for first := range int64(writes) {
+				r := f.newEmptyingWrite(at, 0)
+				r.RequestID.OldestPending = 0
+				for i := range int64(ranges) {
+					r.Extents = append(r.Extents, chunkmeta.Extent{Off: first + i*writes, Len: 1})
+				}
+				all.Go(func() { f.want(errOf(f.send(r, strings.Repeat("n", ranges))), nil) })
+			}
+			all.Wait()
+			f.wantData(at, strings.Repeat("n", writes*ranges))
+		}
+	})
+}
+
+// The metadata can go back to an earlier generation when a dump is loaded.
+func TestDeferredFenceKeepsLaterGenerations(t *testing.T) {
+	withServer(t, func(f *fixture) {
+		at := chunkAt(5, 0)
+		f.overwrite(at, 20, "later")
+		token := command.NewGeneration(1<<40, false) - 1
+		mustCall(f, wire.FenceFile, &wire.FenceFileRequest{FileChunks: wholeFile(5), Token: token, EmptiedIn: emptying})
+		f.wantData(at, "later")
+	})
 }

@@ -39,7 +39,8 @@ func findChunkEnd(r *wire.FileChunks, i *chunkmeta.Info) int64 {
 }
 
 // fenceFile shuts out a file's obsolete writers, then truncates or summarizes its chunks. A delayed
-// or duplicated request is itself fenced by the first write that follows it.
+// or duplicated request is itself fenced by the first write that follows it. A deferred fence has its writer's token
+// instead, and discards only data from before that writer's generation.
 func (s *Server) fenceFile(ctx context.Context, r *wire.FenceFileRequest) (*wire.FileExtentReply, error) {
 	t, err := s.enterTarget(ctx, r.Target)
 	if err != nil {
@@ -61,7 +62,7 @@ func (s *Server) fenceFile(ctx context.Context, r *wire.FenceFileRequest) (*wire
 		}
 	}
 
-	// Older writes have now ended, and no more can start, so none can add data behind the walk below.
+	// Older writes have now ended, and no more of them can start, so none can add data behind the walk below.
 	chunk := int64(r.Layout.ChunkBytes)
 	var beyond []chunkmeta.ID
 	err = chunkstore.WalkFile(ctx, t.Store(), r.Ino, uint64(r.Size/chunk), func(i chunkmeta.Info) error {
@@ -140,7 +141,7 @@ func (t *target) hasOldData(ctx context.Context, id chunkmeta.ID, generation uin
 	if errors.Is(err, chunkstore.ErrNotFound) {
 		return false, nil
 	}
-	return err == nil && info.Length > 0 && !info.History.IsOfGeneration(generation), err
+	return err == nil && info.Length > 0 && info.History.Predates(generation), err
 }
 
 // maxOutOfOrder limits the ranges in a response. The leader asks again if it needs more.
@@ -217,7 +218,7 @@ func (s *Server) mutateFenced(
 		}
 
 		// The truncation that has begun this generation may not have been carried out yet.
-		if command.IsEmptying(token) {
+		if command.IsEmptying(token) && at.Chunk.Index == 0 {
 			if err := t.emptyIfOld(ctx, at, token, token); err != nil {
 				return t.mutationReply(err)
 			}

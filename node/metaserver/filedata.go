@@ -148,7 +148,7 @@ func (d *fileData) fenceHeads(ctx context.Context, m *placement.Map, f *state.Fi
 	token := f.Attr.Generation - 1
 	truncates := !f.Recover
 
-	// A deferred fence runs beside its writer, and so needs that writer's token. It discards only the data of other
+	// A deferred fence runs beside its writer, and so needs that writer's token. It discards only the data of earlier
 	// generations, which makes a late copy harmless too.
 	if f.IsFenceDeferred() {
 		token = f.Attr.Generation

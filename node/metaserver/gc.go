@@ -91,8 +91,8 @@ func (c *garbageCollector) run(ctx context.Context) {
 	}
 }
 
-// reclaimSpace serves [wire.ReclaimSpace]. A program that has deleted a file counts on its space, so the snapshots give
-// way.
+// reclaimSpace serves [wire.ReclaimSpace]. A program that has deleted or emptied a file counts on its space, so the
+// snapshots give way, and the pending fences are finished.
 func (l *leader) reclaimSpace(ctx context.Context, _ *wire.Empty) (*wire.Empty, error) {
 	if err := rpc.Park(ctx); err != nil {
 		return nil, err

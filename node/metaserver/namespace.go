@@ -23,7 +23,7 @@ import (
 const maxDirEntries = 4096
 
 // mutate commits a client's command. It responds only after conflicting capabilities have been revoked and any
-// truncation has reached the targets.
+// truncation has reached the targets, or cannot be noticed there; see finishOrDeferFence.
 func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateReply, error) {
 	// Locks and delegations change nothing that mounts cache, and have their own rules for conflicts.
 	if want, ok := state.RequestedLock(e.Session, e.Cmd); ok {
@@ -168,7 +168,7 @@ func (l *leader) finishOrDeferFence(
 	}
 
 	// A reader goes straight to the targets, and must not find the old data there once the truncation has returned. One
-	// that opens the file from now on asks for its size, which finishes the fence.
+	// that opens the file from now on gets its new size, which is 0 until the chunk has been emptied.
 	mayHaveReaders := l.sessions.mayLackOpens(time.Now()) || l.caps.MayBeOpen(ino, res.Attr.Version, session)
 	if mayHaveReaders || !f.IsFenceDeferred() || f.EmptiedIn != res.Grant.Generation {
 		return false, l.data.finishFence(ctx, ino)

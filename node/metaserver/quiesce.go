@@ -250,8 +250,8 @@ func (q *quiescence) runStep(ctx context.Context, step wire.SnapshotStep, blocke
 	sent := q.sendStep(step, blockers)
 	q.late = nil
 
-	// A delegated file has a fence if it was opened with O_TRUNC. Its holder learns of the delegation only afterwards,
-	// and would meanwhile acknowledge each step without doing anything.
+	// A delegated file has a fence if it was opened with O_TRUNC. Unless that is deferred, its holder learns of the
+	// delegation only afterwards, and would meanwhile acknowledge each step without doing anything.
 	var mu sync.Mutex
 	var g errgroup.Group
 	g.SetLimit(maxParallelFiles)

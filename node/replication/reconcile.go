@@ -132,7 +132,7 @@ func (t *Target) confirmHead(ctx context.Context, at *wire.ChunkAddr) error {
 }
 
 // ReconcileFile reconciles the dirty chunks among f, so that a failed write cannot surface on
-// another member later. No mutation of the file may be in progress.
+// another member later. A mutation that is in progress may or may not be included.
 func (t *Target) ReconcileFile(ctx context.Context, f *wire.FileChunks) error {
 	var dirty []chunkmeta.ID
 	t.mu.Lock()

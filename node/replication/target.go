@@ -580,6 +580,13 @@ func (m *mutation) write(ctx context.Context, s chunkstore.Store, id chunkmeta.I
 	stamp.Mtime = m.mtime
 	body := m.body
 	off := m.off
+
+	// Each extent carries the generation. A concurrent request would otherwise take the earlier extents for data from
+	// before an open with O_TRUNC, and discard them.
+	var partialHistory *chunkmeta.History
+	if len(m.extents) > 1 && stamp.History != nil && !m.copied {
+		partialHistory = &chunkmeta.History{Generation: stamp.History.Generation}
+	}
 	for i, e := range m.extents {
 		if e.Len < 0 || e.Len > int64(len(body)) {
 			return syscall.EINVAL
@@ -589,6 +596,7 @@ func (m *mutation) write(ctx context.Context, s chunkstore.Store, id chunkmeta.I
 			break
 		}
 		partial := chunkmeta.AtVersion(stamp.Version - m.extraVersions() + uint64(i))
+		partial.History = partialHistory
 		if err := s.WriteAt(ctx, id, partial, body[:e.Len], off); err != nil {
 			return err
 		}

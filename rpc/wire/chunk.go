@@ -423,7 +423,7 @@ type FenceFileRequest struct {
 	Sync     bool              // flush the target afterwards
 	Verify   command.HoleQuery // also list the holes here
 
-	// If EmptiedIn is not 0, the first chunk is emptied first, unless it has been written in this generation.
+	// If EmptiedIn is not 0, the first chunk is emptied first, if its data is from an earlier generation.
 	EmptiedIn uint64
 }
 

@@ -132,7 +132,7 @@ func TestRewrittenFilesHaveNoOldData(t *testing.T) {
 			}
 			disturb(t, c, m)
 
-			// The extension reveals whatever the chunk has past the end of the file.
+			// The extension exposes whatever the chunk has past the end of the file.
 			other := c.Client()
 			for i := range files {
 				name := fmt.Sprint("/", i)

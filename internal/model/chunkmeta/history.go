@@ -139,10 +139,8 @@ func (h *History) FindAppend(id RequestID) (off int64, found bool) {
 	return 0, false
 }
 
-// IsOfGeneration reports whether the latest client write to the chunk was made in the given generation of its file.
-func (h *History) IsOfGeneration(generation uint64) bool {
-	return h != nil && h.Generation == generation
-}
+// Predates reports whether no client has written to the chunk in the given generation of its file, or in a later one.
+func (h *History) Predates(generation uint64) bool { return h == nil || h.Generation < generation }
 
 // AsReplacement returns a copy of h that, in a [Stamp], replaces the chunk's history instead of
 // being added to it.

@@ -96,7 +96,7 @@ type Result struct {
 	HasCaps  bool             // with an open or AcquireWrite: the file has capabilities
 	// OverQuota, with an open, AcquireWrite or truncation, says that the file's quotas have no room.
 	OverQuota bool
-	// FencePending indicates that the leader must finish the file's fence before it responds.
+	// FencePending indicates that the leader must finish the file's fence before it responds, or defer it.
 	FencePending bool
 	// LostGrant, if nonzero, refuses an AcquireWrite: a power failure has ended the session's previous
 	// delegation, and it must first send a report with this value in Abandon.

@@ -44,9 +44,9 @@ const (
 	Outdated
 	// Stranded means that the buffer holds writes from an earlier delegation, which may yet have to be discarded.
 	Stranded
-	// Revealing means that the write would leave a hole while [Delegation.MayHaveOldData]. A read of that hole would
+	// LeavesHole means that the write would leave a hole while [Delegation.MayHaveOldData]. A read of that hole would
 	// not flush the buffer, and would find the old data.
-	Revealing
+	LeavesHole
 )
 
 // Write describes a write, and those of its circumstances that are kept outside the delegation.
@@ -99,7 +99,7 @@ func (d *Delegation) CheckBuffering(m Mutation, w *Write, now time.Time) Verdict
 	case w.Stranded:
 		return Stranded
 	case d.MayHaveOldData() && w.Off > d.EOF():
-		return Revealing
+		return LeavesHole
 	}
 	return Allowed
 }

@@ -30,7 +30,7 @@ var (
 	reasonNames  = strings.Fields("attrs return power-loss publish snapshot")
 	stepNames    = strings.Fields("start flush flush-unless-stranded await-grant await-append drain report done")
 	verdictNames = strings.Fields("allowed disabled synchronous failing no-memory not-exclusive recalling contended " +
-		"uninformed unconfirmed visible outdated stranded revealing")
+		"uninformed unconfirmed visible outdated stranded leaves-hole")
 
 	testConfig = Config{
 		Ino: 2, Layout: placement.Layout{ChunkBytes: 8192}, MaxRequestBytes: 4096, MaxGrantDelay: 10 * time.Second,

@@ -237,7 +237,7 @@ func (o *round) compare(f file, want []byte) ([]byte, error) {
 type resizeChange struct {
 	off        int
 	data       []byte // nil for a truncation to off
-	unsyncedBy file   // the file that has written data, until its fsync succeeds
+	unsyncedBy file   // the file that has written data, unless that is known to be synced
 }
 
 // checkMissingWrites returns an error unless got results from changes, less some unsynced writes through suspects. A

@@ -4,13 +4,16 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"os"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/test/campaigns/simulate"
+	"github.com/benchfs/benchfs/test/support/tier"
 )
 
 // TestSimulation checks the invariants of [TestChaos] under simulated power, network, disk and
@@ -143,4 +146,72 @@ func TestLongChains(t *testing.T) {
 			t.Errorf("ReadFile returned wrong data (%d bytes): %v", len(got), err)
 		}
 	})
+}
+
+// The fence of a small file is deferred, so a power failure can undo the truncation of its chunk. The file may then
+// have lost its new data, but must say so, and never has its old data.
+func TestDeferredTruncationAtPowerLoss(t *testing.T) {
+	old := bytes.Repeat([]byte("x"), chunkBytes)
+	r := rand.New(rand.NewPCG(tier.Seed(t), 0))
+	for range 6 {
+		replicas := 1 + r.IntN(3)
+		victims := 1 + r.IntN(defaultNodes)
+		synctest.Test(t, func(t *testing.T) {
+			c := simulate.Up(t, defaultNodes, replicas, chunkBytes)
+			defer c.Down()
+			time.Sleep(30 * time.Second) // until all nodes are voters, and the leader knows all open files
+			f := c.Client()
+			defer f.Close()
+			const files = 12
+			for i := range files {
+				if err := f.WriteFile(fmt.Sprint("/", i), old, 0o644); err != nil {
+					t.Fatal(err)
+				}
+			}
+			if err := f.Sync(); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(3 * time.Second) // for the background flush
+
+			// A third of the files stay empty, and half of all stay open.
+			written := func(i int) []byte { return bytes.Repeat([]byte("n"), i%3*chunkBytes/4) }
+			for i := range files {
+				file, err := f.OpenFile(fmt.Sprint("/", i), os.O_RDWR|os.O_TRUNC, 0)
+				if err == nil {
+					_, err = file.Write(written(i))
+				}
+				if err != nil {
+					t.Fatal(err)
+				}
+				defer file.Close()
+				if i%2 == 0 {
+					_ = file.Close() // cannot fail, since nothing is buffered
+				}
+			}
+			for _, n := range c.Nodes[:victims] {
+				n.CutPower(0)
+			}
+			for _, n := range c.Nodes[:victims] {
+				n.Start()
+			}
+			time.Sleep(30 * time.Second)
+
+			// The extension exposes whatever the chunk has past the end of the file.
+			other := c.Client()
+			defer other.Close()
+			for i := range files {
+				name := fmt.Sprint("/", i)
+				if err := other.Truncate(name, chunkBytes); err != nil {
+					t.Fatal(err)
+				}
+				want := append(written(i), make([]byte, chunkBytes-len(written(i)))...)
+				got, err := other.ReadFile(name)
+				isReportedLost := errors.Is(err, syscall.EIO) && len(written(i)) > 0 && victims >= replicas
+				if !isReportedLost && (err != nil || !bytes.Equal(got, want)) {
+					t.Errorf("%d replicas, %d nodes lost power: %s has %d old and %d new bytes, error %v",
+						replicas, victims, name, bytes.Count(got, old[:1]), bytes.Count(got, []byte("n")), err)
+				}
+			}
+		})
+	}
 }

@@ -743,7 +743,7 @@ var mutants = []mutant{
 	},
 	{
 		"a write does not empty the chunk after O_TRUNC", "node/chunkserver/files.go",
-		"if command.IsEmptying(token) {", "if command.IsEmptying(0) {",
+		"command.IsEmptying(token)", "command.IsEmptying(0)",
 		"./test/e2e", "TestRewrittenFilesHaveNoOldData",
 	},
 	{
@@ -752,7 +752,7 @@ var mutants = []mutant{
 		"./test/e2e", "TestRewrittenFilesHaveNoOldData",
 	},
 	{
-		"an extension reveals the data from before O_TRUNC", "internal/volume/truncate.go",
+		"an extension exposes the data from before O_TRUNC", "internal/volume/truncate.go",
 		"size > 0 && locked(m.w, m.w.state.MayHaveOldData)", "false",
 		"./test/e2e", "TestRewrittenFilesHaveNoOldData",
 	},
@@ -760,6 +760,11 @@ var mutants = []mutant{
 		"a fence is deferred although the file has a reader", "node/metaserver/namespace.go",
 		"if mayHaveReaders || ", "if mayHaveReaders && false || ",
 		"./test/e2e", "TestRewriteWaitsForNoFence",
+	},
+	{
+		"a scattered write passes for data from before O_TRUNC", "node/replication/target.go",
+		"partial.History = partialHistory", "_ = partialHistory",
+		"./node/chunkserver", "TestScatteredWritesEmptyChunkOnce",
 	},
 	{
 		"a redirection ignores the old stub", "metadata/state/stub.go",
