@@ -180,7 +180,7 @@ func checkCorruptDumpsRejected(t *testing.T, c *Cluster, name string) {
 			return b
 		},
 		"trailing data": func(b []byte) []byte { return append(b, 0) },
-		"unsupported format version 9": func(b []byte) []byte {
+		"unsupported format version 10": func(b []byte) []byte {
 			b[8]++
 			return b
 		},
