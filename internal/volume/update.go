@@ -19,6 +19,7 @@ import (
 const (
 	// updateWindowBytes is the aligned part of a chunk within which updates share one write request. It is the most
 	// that a request can carry. Sharing makes msync of pages that are 128 KiB to 1 MiB apart 1.5 to 2 times as fast.
+	// BenchmarkScatteredMsync in test/e2e times such calls.
 	updateWindowBytes = chunkio.MaxPiece
 
 	// maxUpdateGap is the most bytes between two updates that are read as one range. Those bytes are read in vain,

@@ -21,15 +21,11 @@ type FileStatus struct {
 	Stranded    []Holder          // they have buffered writes, and have had to ask for a new delegation
 	Fence       *placement.Span   // range of the pending fence, or nil
 	Recover     bool              // the size is unknown until the fence has finished
+	Deferred    bool              // the fence is that of an open with O_TRUNC, whose writer may be at work
 	EmptiedIn   uint64            // if not 0, the fence also discards the data of earlier generations
 	Verify      command.HoleQuery // where the fence must look for holes
 	BlocksStale bool              // only the targets know the block count
 	HasWriter   bool              // some session has it open for writing, with or without a delegation
-}
-
-// IsFenceDeferred reports whether the pending fence is that of an open with O_TRUNC, whose writer may be at work.
-func (f *FileStatus) IsFenceDeferred() bool {
-	return f.EmptiedIn != 0 && f.EmptiedIn == f.Attr.Generation
 }
 
 // FileStatus returns the status of ino, or the zero value if it does not exist.
@@ -57,6 +53,7 @@ func (t *tables) fileStatus(n *inode) FileStatus {
 	if f, pending := t.fences.Get(fence{ino: n.Ino}); pending {
 		st.Fence = new(n.span(f.off, f.end))
 		st.Recover = f.recover
+		st.Deferred = f.isDeferred(n)
 		st.EmptiedIn = f.emptiedIn
 		if !f.verify.IsEmpty() {
 			st.Verify = command.HoleQuery{Groups: f.verify, Range: t.findUnsyncedHull(n.Ino)}

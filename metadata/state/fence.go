@@ -84,8 +84,8 @@ func (c *applier) advanceGeneration(n *inode) {
 	c.bumpVersion(n)
 }
 
-// truncate shrinks or extends a file that has no pending fence. Only a queued extension finds a write delegation, which
-// is its sender's. It may also find a deferred fence, whose chunk the sender has emptied by then.
+// truncate shrinks or extends a file. The file normally has neither a pending fence nor a write delegation. Only a
+// queued call can find those, and they are then its sender's: its delegation, and the fence that its open has deferred.
 func (c *applier) truncate(n *inode, size int64) {
 	event := snapmeta.AttrChanged
 	discarded := max(n.Size-size, 0)
@@ -153,6 +153,19 @@ func (c *applier) deferFence(n *inode) {
 	n.Generation = command.MarkEmptying(n.Generation)
 	f.emptiedIn = n.Generation
 	c.fences.Set(f)
+}
+
+// endEmptying begins a new generation of n if the current one is emptying, and its fence has finished. The accepted
+// contents of a stale replica may be from an earlier generation, and the next write would otherwise discard them.
+func (c *applier) endEmptying(n *inode) {
+	st := c.fileStatus(n)
+	switch {
+	case !command.IsEmptying(n.Generation) || st.Fence != nil:
+	case len(st.Holders) > 0:
+		c.revokeGrants(n, true)
+	default:
+		c.advanceGeneration(n)
+	}
 }
 
 // truncatedSpan returns the range that may hold data to discard if n is truncated to size.

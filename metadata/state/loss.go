@@ -195,6 +195,7 @@ func (c *applier) acceptLoss(m *command.AcceptLoss) command.Result {
 	for _, ino := range m.Inos {
 		if n := c.inodes.edit(ino); n != nil && n.Mode.IsRegular() && !n.Released {
 			c.resolveLoss(n, 0, c.findMaxSize(n))
+			c.endEmptying(n)
 			c.setBlocksStale(n, true)
 			c.bumpVersion(n)
 			c.updateWriting(n)

@@ -39,9 +39,15 @@ func (s *Frozen) Layout(ino posix.Ino) (l placement.Layout, ok bool) {
 }
 
 // AddToManifest adds a replica to the manifest, which keeps the oldest version of each chunk: newer
-// ones may be uncommitted. The caller must be the only user of s.
-func (s *Frozen) AddToManifest(c ManifestChunk) {
+// ones may be uncommitted. generation is that of the replica's latest write. The caller must be the only user of s.
+func (s *Frozen) AddToManifest(c ManifestChunk, generation uint64) {
 	t := reveal(s.hidden)
+
+	// A deferred fence has yet to discard this data, which a restore must neither miss nor count in the file's size.
+	if pending, _ := t.fences.Get(fence{ino: c.Ino}); c.Index == 0 && generation < pending.emptiedIn {
+		return
+	}
+
 	if old, ok := t.manifest.Get(c); !ok || c.Version < old.Version {
 		t.manifest.Set(c)
 	}
@@ -155,12 +161,8 @@ func (c *applier) verifyListed(n *inode, found []FoundChunk) {
 
 	// A writer may not have reported its size by the time of the dump. The file must cover what it had written, or
 	// the loss of that data would pass for a shorter file.
-	//
-	// Under a deferred fence, the manifest may describe the data from before the truncation. Size recovery can tell.
-	pending, _ := c.fences.Get(fence{ino: n.Ino})
-	mayListOldData := pending.emptiedIn != 0
 	for _, m := range listed {
-		if m.Length > 0 && !mayListOldData {
+		if m.Length > 0 {
 			end := min(n.chunkLoss(m.Index, 0, m.Length).end, maxSize)
 			c.setSize(n, max(n.Size, end))
 			c.markHasData(n, end)

@@ -43,6 +43,27 @@ func (s *State) MissingTargets(current *placement.Map) []placement.Target {
 	})
 }
 
+// HighWater holds the highest values that occur in the chunks on the targets.
+type HighWater struct {
+	Ino        posix.Ino
+	Generation uint64
+	Epoch      placement.Epoch
+}
+
+// SkipPast raises the counters of s, a state loaded from a dump, to at least the values in found. It must precede
+// [State.AdoptCluster]. The gaps alone do not suffice if an earlier restore has taken place since the dump, because
+// that has issued the values beyond the same gaps.
+func (s *State) SkipPast(found HighWater) {
+	t := writeLock(s)
+	defer s.mu.Unlock()
+	version, _ := command.ParseToken(found.Generation)
+	t.version = max(t.version, version)
+	t.nextIno = max(t.nextIno, found.Ino)
+	cluster := *t.cluster
+	cluster.Epoch = max(cluster.Epoch, found.Epoch)
+	t.cluster = &cluster
+}
+
 // AdoptCluster prepares s, a state loaded from a dump, to replace current. It takes the nodes and
 // targets from current and rebuilds each chain from the targets that hold its data. All sessions
 // are ended, so the sizes of their open files will be reconciled from the chunks.

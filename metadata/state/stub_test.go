@@ -170,7 +170,7 @@ func (m *stubModel) runFence() {
 		return
 	}
 
-	truncatesAll := !f.Recover && !f.IsFenceDeferred() && (f.Attr.Released || f.Attr.Size == 0)
+	truncatesAll := !f.Recover && !f.Deferred && (f.Attr.Released || f.Attr.Size == 0)
 	if truncatesAll || f.EmptiedIn != 0 && f.EmptiedIn != m.written {
 		m.chunks = ""
 	}

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"bytes"
 	"slices"
 	"syscall"
 	"testing"
@@ -246,7 +247,7 @@ func TestDeferredFence(t *testing.T) {
 	c := newClient(t, m)
 	r := c.reopenWithTruncation("f", 5000)
 	f := r.Attr.Ino
-	if st := m.FileStatus(f); !st.IsFenceDeferred() || !command.IsEmptying(r.Grant.Generation) {
+	if st := m.FileStatus(f); !st.Deferred || !command.IsEmptying(r.Grant.Generation) {
 		t.Fatalf("the fence is not deferred: %+v", st)
 	}
 
@@ -261,7 +262,7 @@ func TestDeferredFence(t *testing.T) {
 	}
 
 	large := c.reopenWithTruncation("large", r.Grant.Limit+1)
-	if st := m.FileStatus(large.Attr.Ino); st.Fence == nil || st.IsFenceDeferred() {
+	if st := m.FileStatus(large.Attr.Ino); st.Fence == nil || st.Deferred {
 		t.Errorf("the fence of two chunks: %+v", st)
 	}
 }
@@ -271,18 +272,51 @@ func TestWriterDiesUnderDeferredFence(t *testing.T) {
 	dead := newClient(t, m)
 	r := dead.reopenWithTruncation("f", 5000)
 	m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{dead.Session}})
-	if st := m.FileStatus(r.Attr.Ino); !st.Recover || st.IsFenceDeferred() || st.EmptiedIn != r.Grant.Generation {
+	if st := m.FileStatus(r.Attr.Ino); !st.Recover || st.Deferred || st.EmptiedIn != r.Grant.Generation {
 		t.Errorf("the fence must recover the new data, and only that: %+v", st)
 	}
 }
 
 func TestDumpUnderDeferredFence(t *testing.T) {
-	m := newMachine()
-	f := newClient(t, m).reopenWithTruncation("f", 5000).Attr.Ino
-	reveal(m.hidden).manifest.Set(ManifestChunk{Ino: f, Version: 1, Length: 5000})
-	m.VerifyManifest(map[posix.Ino][]FoundChunk{f: {{Version: 1, Length: 5000, Served: true}}})
-	if size := m.stat(t, f).Size; size != 0 {
-		t.Errorf("the file has got the size of its old data, %d", size)
+	for _, listsNewData := range []bool{false, true} {
+		m := newMachine()
+		r := newClient(t, m).reopenWithTruncation("f", 5000)
+		f := r.Attr.Ino
+		generation := r.Grant.Generation - 8
+		wantSize := int64(0)
+		if listsNewData {
+			generation = r.Grant.Generation
+			wantSize = 300
+		}
+		dump := m.Freeze()
+		dump.AddToManifest(ManifestChunk{Ino: f, Version: 1, Length: 300}, generation)
+
+		// The chunk is gone by the time of the restore.
+		m.State = must(Read(bytes.NewReader(encode(t, dump))))
+		m.VerifyManifest(nil)
+		isLost := len(m.Freeze().LostFiles()) > 0
+		if size := m.stat(t, f).Size; size != wantSize || isLost != listsNewData {
+			t.Errorf("new data listed: %v; the file has %d bytes, want %d; lost: %v", listsNewData, size, wantSize, isLost)
+		}
+	}
+}
+
+// A stale replica can have data from before an emptying generation, which any write in that generation discards.
+func TestAcceptedLossEndsEmptyingGeneration(t *testing.T) {
+	for closes := range uint32(2) {
+		m := newMachine()
+		c := newClient(t, m)
+		r := c.reopenWithTruncation("f", 5000)
+		f := r.Attr.Ino
+		m.finishFence(f, 0)
+		c.report(command.WriteReport{Ino: f, Generation: r.Grant.Generation, Modified: true, End: 70, Closes: closes})
+		m.commit(&command.AcceptLoss{Inos: []posix.Ino{f}})
+		if a := m.stat(t, f); command.IsEmptying(a.Generation) || a.Size != 70 {
+			t.Errorf("after %d closes, the file has generation %#x and %d bytes", closes, a.Generation, a.Size)
+		}
+		if problem := checkInvariants(m.State); problem != "" {
+			t.Error(problem)
+		}
 	}
 }
 

@@ -49,7 +49,7 @@ func (s *Service) takeSnapshot(ctx context.Context) (_ *state.Frozen, err error)
 					i.Version = math.MaxUint64 // defer to another replica; without one, the chunk is lost
 				}
 				chunk := state.ManifestChunk{Ino: i.ID.Ino, Index: i.ID.Index, Version: i.Version, Length: i.Length}
-				snap.AddToManifest(chunk)
+				snap.AddToManifest(chunk, i.Generation())
 			}
 		})
 		mu.Lock()

@@ -58,7 +58,7 @@ func (s *Service) mergeChunks(ctx context.Context, st *state.State) (*state.Hold
 	}
 
 	// Data may have moved or changed since the dump, so its chains cannot be trusted. Versions can.
-	groups, err := s.locateChunks(ctx, m, st.Freeze(), holders)
+	groups, highest, err := s.locateChunks(ctx, m, st.Freeze(), holders)
 	if err != nil {
 		return nil, err
 	}
@@ -90,23 +90,28 @@ func (s *Service) mergeChunks(ctx context.Context, st *state.State) (*state.Hold
 		return nil, errMapChanged
 	}
 	st.VerifyManifest(describeChunks(groups, st.Map(), m))
+	st.SkipPast(highest)
 	return holders, nil
 }
 
 // locateChunks finds the newest replicas of the chunks of the files in snap, by the groups of
-// holders.
+// holders. The high-water marks cover the chunks of all other files too.
 func (s *Service) locateChunks(ctx context.Context, m *placement.Map, snap *state.Frozen, holders *state.Holders,
-) (map[groupID]group, error) {
+) (map[groupID]group, state.HighWater, error) {
 	var mu sync.Mutex
+	var highest state.HighWater
 	groups := map[groupID]group{}
 	err := cluster.ForEachTarget(m, cluster.NotOut, func(m *placement.Map, t placement.TargetID) error {
 		return s.walkTarget(ctx, m, t, func(i chunkmeta.Info) {
 			l, ok := snap.Layout(i.ID.Ino)
+			mu.Lock()
+			defer mu.Unlock()
+			highest.Ino = max(highest.Ino, i.ID.Ino)
+			highest.Generation = max(highest.Generation, i.Generation())
+			highest.Epoch = max(highest.Epoch, replication.EpochOf(i.Version))
 			if !ok {
 				return
 			}
-			mu.Lock()
-			defer mu.Unlock()
 			id := groupID{int(l.Replicas) - 1, l.Slot(i.ID.Ino, i.ID.Index).Group(len(holders[l.Replicas-1]))}
 			if groups[id] == nil {
 				groups[id] = group{}
@@ -114,7 +119,7 @@ func (s *Service) locateChunks(ctx context.Context, m *placement.Map, snap *stat
 			groups[id].addReplica(t, i)
 		})
 	})
-	return groups, err
+	return groups, highest, err
 }
 
 func (g group) addReplica(t placement.TargetID, i chunkmeta.Info) {

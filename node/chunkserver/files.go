@@ -141,7 +141,7 @@ func (t *target) hasOldData(ctx context.Context, id chunkmeta.ID, generation uin
 	if errors.Is(err, chunkstore.ErrNotFound) {
 		return false, nil
 	}
-	return err == nil && info.Length > 0 && info.History.Predates(generation), err
+	return err == nil && info.Length > 0 && info.Generation() < generation, err
 }
 
 // maxOutOfOrder limits the ranges in a response. The leader asks again if it needs more.

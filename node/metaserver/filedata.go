@@ -77,8 +77,8 @@ func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*comm
 
 	// A truncation destroys data. The nodes must first have a record of its command: if the metadata is later
 	// recovered from one of them, it could otherwise show the old size with no sign that the data is gone.
-	// A size recovery destroys nothing. If a chain is offline, the fence cannot finish anyway, so there is no point
-	// in waiting for its members.
+	// A size recovery destroys data only if it has taken over a deferred truncation. If a chain is offline, the fence
+	// cannot finish anyway, so there is no point in waiting for its members.
 	if destroys := !f.Recover || f.EmptiedIn != 0; destroys && m.Available(span) {
 		if err := d.meta.AwaitReplication(ctx, m, m.Members(span)); err != nil {
 			return nil, err
@@ -150,7 +150,7 @@ func (d *fileData) fenceHeads(ctx context.Context, m *placement.Map, f *state.Fi
 
 	// A deferred fence runs beside its writer, and so needs that writer's token. It discards only the data of earlier
 	// generations, which makes a late copy harmless too.
-	if f.IsFenceDeferred() {
+	if f.Deferred {
 		token = f.Attr.Generation
 		truncates = false
 	}

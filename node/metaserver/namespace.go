@@ -170,7 +170,7 @@ func (l *leader) finishOrDeferFence(
 	// A reader goes straight to the targets, and must not find the old data there once the truncation has returned. One
 	// that opens the file from now on gets its new size, which is 0 until the chunk has been emptied.
 	mayHaveReaders := l.sessions.mayLackOpens(time.Now()) || l.caps.MayBeOpen(ino, res.Attr.Version, session)
-	if mayHaveReaders || !f.IsFenceDeferred() || f.EmptiedIn != res.Grant.Generation {
+	if mayHaveReaders || !f.Deferred || f.EmptiedIn != res.Grant.Generation {
 		return false, l.data.finishFence(ctx, ino)
 	}
 

@@ -514,7 +514,13 @@ func (t *Target) storedVersion(ctx context.Context, id chunkmeta.ID) (uint64, er
 
 // nextVersion returns the version after prev. It embeds the chain's epoch, so two heads never
 // assign the same version.
-func nextVersion(prev uint64, e placement.Epoch) uint64 { return max(prev+1, uint64(e)<<32) }
+func nextVersion(prev uint64, e placement.Epoch) uint64 { return max(prev+1, uint64(e)<<epochShift) }
+
+// epochShift leaves the low bits of a version for counting the mutations within an epoch.
+const epochShift = 32
+
+// EpochOf returns the epoch of the chain that has assigned a chunk version.
+func EpochOf(version uint64) placement.Epoch { return placement.Epoch(version >> epochShift) }
 
 // latestVersion returns the stored version, or that of a later mutation that failed locally but may
 // have reached other members.

@@ -71,6 +71,37 @@ func TestDumpAndLoad(t *testing.T) {
 	}
 }
 
+// Two restores of one dump start from the same counters. The second must not issue the inode numbers and generations of
+// the first again, or a file would keep data that it never had or has truncated.
+func TestDumpIsLoadedTwice(t *testing.T) {
+	t.Parallel()
+	const files = 20
+	c := Up(t, 1)
+	dump := t.TempDir() + "/dump"
+	mustSucceed(t, c.Client().WriteFile("/rewritten", oldContents, 0o644))
+	c.Run("dump", dump)
+	restore := func(contents []byte, rewrites int) *client.FS {
+		loseMetadata(t, c)
+		c.Run("load", dump)
+		fs := c.Client()
+		for i := range files {
+			mustSucceed(t, fs.WriteFile(fmt.Sprint("/", i), contents, 0o644))
+		}
+		for range rewrites {
+			mustSucceed(t, fs.WriteFile("/rewritten", contents, 0o644))
+		}
+		return fs
+	}
+	mustSucceed(t, restore(oldContents, 100).Close())
+
+	// The extension exposes whatever the chunk has past the end of the file.
+	fs := restore([]byte("new"), 1)
+	for _, name := range strings.Fields(c.Run("ls", "/")) {
+		mustSucceed(t, fs.Truncate("/"+name, int64(len(oldContents))))
+		expectRange(t, fs, "/"+name, 3, make([]byte, len(oldContents)-3))
+	}
+}
+
 // loseMetadata deletes all metadata and bootstraps a new cluster over the existing chunks.
 func loseMetadata(t *testing.T, c *Cluster) {
 	t.Helper()

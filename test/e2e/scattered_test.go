@@ -3,6 +3,7 @@ package e2e
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"math/rand/v2"
 	"os"
 	"strings"
@@ -68,6 +69,35 @@ func checkScatteredRows(t *testing.T, rows, stride int) {
 	got, err := os.ReadFile(c.Mount() + "/array")
 	if err != nil || !bytes.Equal(got, want) {
 		t.Errorf("the array differs from what was stored; error %v", err)
+	}
+}
+
+// BenchmarkScatteredMsync times an msync of 128 dirty pages at various distances. The mount reads through its node, as
+// it would from another host.
+func BenchmarkScatteredMsync(b *testing.B) {
+	const pages = 128
+	NeedMount(b)
+	dir := Up(b, 1, "BENCHFS_STORAGE_LOCAL_READS=false").Mount()
+	for _, strideKiB := range []int{4, 16, 128, 1024, 8192} {
+		b.Run(fmt.Sprint(strideKiB, "KiB"), func(b *testing.B) {
+			stride := strideKiB << 10
+			f, err := os.CreateTemp(dir, "array")
+			mustSucceed(b, err)
+			defer f.Close()
+			mustSucceed(b, f.Truncate(int64(pages*stride)))
+			array, err := unix.Mmap(int(f.Fd()), 0, pages*stride, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+			mustSucceed(b, err)
+			defer unix.Munmap(array)
+
+			for b.Loop() {
+				b.StopTimer()
+				for page := range pages {
+					array[page*stride]++
+				}
+				b.StartTimer()
+				mustSucceed(b, unix.Msync(array, unix.MS_SYNC))
+			}
+		})
 	}
 }
 

@@ -21,7 +21,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 )
 
-func mustSucceed(t *testing.T, errs ...error) {
+func mustSucceed(t testing.TB, errs ...error) {
 	t.Helper()
 	if err := errors.Join(errs...); err != nil {
 		t.Fatal(err)

@@ -65,7 +65,7 @@ type Info struct {
 	Length  int64      // logical length in bytes, including holes
 	Bytes   int64      // space allocated on the target
 	Mtime   posix.Time // time of the last mutation, by this node's clock
-	History *History   // recently applied requests; not encoded by Code
+	History *History   // recently applied requests; Code keeps only its Generation
 }
 
 // Code implements [codec.Message].
@@ -75,6 +75,20 @@ func (i *Info) Code(c *codec.Coder) {
 	codec.Int(c, &i.Length)
 	codec.Int(c, &i.Bytes)
 	codec.Int(c, &i.Mtime)
+
+	generation := i.Generation()
+	codec.Uint(c, &generation)
+	if c.Decoding() && generation != 0 {
+		i.History = &History{Generation: generation}
+	}
+}
+
+// Generation returns the latest generation of the file in which a client has written to the chunk, or 0.
+func (i *Info) Generation() uint64 {
+	if i.History == nil {
+		return 0
+	}
+	return i.History.Generation
 }
 
 // Extent is a range of bytes.

@@ -139,9 +139,6 @@ func (h *History) FindAppend(id RequestID) (off int64, found bool) {
 	return 0, false
 }
 
-// Predates reports whether no client has written to the chunk in the given generation of its file, or in a later one.
-func (h *History) Predates(generation uint64) bool { return h == nil || h.Generation < generation }
-
 // AsReplacement returns a copy of h that, in a [Stamp], replaces the chunk's history instead of
 // being added to it.
 func (h *History) AsReplacement() *History {

@@ -16,7 +16,8 @@ const DeletedToken = math.MaxUint64
 // server may not have heard of the snapshot yet, and would otherwise have to wait for the metadata in every new
 // generation.
 //
-// Generations are even. The odd number below each is the token of the fence that introduces it.
+// Generations are even. The odd number below each is the token of the fence that introduces it, unless that fence is
+// deferred; see [MarkEmptying].
 func NewGeneration(version uint64, held bool) uint64 {
 	if held {
 		return version*tokensPerVersion + heldFlag
@@ -35,7 +36,8 @@ const (
 // although a chunk may still have its old data. Whichever request with this token reaches that chunk first empties it.
 func MarkEmptying(generation uint64) uint64 { return generation | emptyingFlag }
 
-// IsEmptying reports whether token is a result of [MarkEmptying]. The token of a fence never is.
+// IsEmptying reports whether token is a result of [MarkEmptying]. The odd token of an ordinary fence never is, but a
+// deferred fence uses the generation itself as its token.
 func IsEmptying(token uint64) bool { return token%2 == 0 && token&emptyingFlag != 0 }
 
 // ParseToken returns the arguments of [NewGeneration], given the generation or the token of its fence.

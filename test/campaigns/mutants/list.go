@@ -767,6 +767,16 @@ var mutants = []mutant{
 		"./node/chunkserver", "TestScatteredWritesEmptyChunkOnce",
 	},
 	{
+		"a second restore issues the generations of the first", "metadata/state/recovery.go",
+		"t.version = max(t.version, version)", "_ = version",
+		"./test/e2e", "TestDumpIsLoadedTwice",
+	},
+	{
+		"a second restore issues the inode numbers of the first", "metadata/state/recovery.go",
+		"t.nextIno = max(t.nextIno, found.Ino)", "",
+		"./test/e2e", "TestDumpIsLoadedTwice",
+	},
+	{
 		"a redirection ignores the old stub", "metadata/state/stub.go",
 		"c.findStub(n) == f.Old", "true",
 		"./metadata/state", "TestReleasedFileKeepsItsContents",
