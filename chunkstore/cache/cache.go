@@ -1,10 +1,9 @@
 // Package cache is a write-through, in-memory read cache in front of a [chunkstore.Store].
 //
-// Until it is full, it admits reads below 128 KiB, and all reads of chunks below 1 MiB. Otherwise it admits only
-// pages that were also read recently, as tracked by ghost entries, which makes it scan-resistant. Eviction uses the
-// second-chance (CLOCK) policy. cache.go keeps the cache coherent with mutations; pages.go
-// implements admission and eviction. Chunks are hashed onto shards, which have their own locks and
-// share the memory limit.
+// Until it is full, it admits all reads of chunks below 1 MiB. Otherwise it admits only pages that were also read
+// recently, as tracked by ghost entries, which makes it scan-resistant. Eviction uses the second-chance (CLOCK) policy.
+// cache.go keeps the cache coherent with mutations; pages.go implements admission and eviction. Chunks are hashed onto
+// shards, which have their own locks and share the memory limit.
 //
 // When all hosts of a job load one file, their reads arrive before the first has been cached. They share its disk
 // read instead (flight.go). The blobs of attached sources use the same memory, through [Store.ReadBlob].

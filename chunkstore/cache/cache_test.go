@@ -74,10 +74,17 @@ func (f fixture) read(i int) int64 {
 	return f.backing.reads.Load() - before
 }
 
+// warm has chunk i admitted.
+func (f fixture) warm(i int) {
+	f.Helper()
+	f.read(i)
+	f.read(i)
+}
+
 func TestScanResistance(t *testing.T) {
 	f := newFixture(t)
 	for i := range 4 {
-		f.read(i)
+		f.warm(i)
 	}
 	for i := range 4 {
 		if n := f.read(i); n != 0 {
@@ -97,7 +104,7 @@ func TestScanResistance(t *testing.T) {
 func TestAdmitsNewWorkingSet(t *testing.T) {
 	f := newFixture(t)
 	for i := range 4 {
-		f.read(i)
+		f.warm(i)
 	}
 	for range 3 {
 		f.read(10)
@@ -117,7 +124,7 @@ func TestAdmitsNewWorkingSet(t *testing.T) {
 // TestWriteInvalidatesOnlyItsPages overwrites one byte of a cached chunk and expects a single miss.
 func TestWriteInvalidatesOnlyItsPages(t *testing.T) {
 	f := newFixture(t)
-	f.read(1)
+	f.warm(1)
 	if err := f.WriteAt(t.Context(), chunkmeta.ID{Index: 1}, chunkmeta.AtVersion(2), []byte{1},
 		chunkBytes/2); err != nil {
 		t.Fatal(err)
@@ -190,11 +197,11 @@ func TestSampleIsCachedAtItsFirstRead(t *testing.T) {
 	}
 }
 
-func TestLargeReadIsCachedOnlyIfRepeated(t *testing.T) {
+func TestLargeChunkIsCachedOnlyIfRepeated(t *testing.T) {
 	f := newFixture(t)
-	const kernelReadBytes = 128 << 10
-	for i, want := range []int64{0, kernelReadBytes} {
-		_, err := f.ReadAt(t.Context(), chunkmeta.ID{}, make([]byte, kernelReadBytes), 0)
+	const readBytes = 4 << 10
+	for i, want := range []int64{0, readBytes} {
+		_, err := f.ReadAt(t.Context(), chunkmeta.ID{}, make([]byte, readBytes), 0)
 		if err != nil || f.Bytes() != want {
 			t.Errorf("read %d: %v; %d bytes are cached, want %d", i+1, err, f.Bytes(), want)
 		}

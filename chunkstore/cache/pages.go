@@ -14,10 +14,6 @@ const (
 	pageSectors = 4
 	pageBytes   = pageSectors * sectorBytes
 
-	// A read of this many pages is rarely repeated, and copying it into new memory costs as much CPU as the read.
-	// The value is what the kernel reads around a page fault. With 1 MiB, real.records_memmap takes 17 % longer.
-	streamPages = 128 << 10 / pageBytes
-
 	// A shorter chunk is most likely a sample of a dataset, which each epoch reads again. If samples had to be read
 	// twice to be admitted, job.epoch_2 would take 12 % longer.
 	minStreamChunkBytes = 1 << 20
@@ -113,8 +109,11 @@ func splitFragments(p []byte, off, length int64) []fragment {
 func (s *pageSet) selectAdmitted(id key, c *chunk, all []fragment, isShared bool) []fragment {
 	keep := all[:0]
 	free := s.limit.Load() - s.used.Load()
-	if len(all) >= streamPages && c.length >= minStreamChunkBytes {
-		// A large read gets no free memory, so its pages are admitted only when they are read again.
+	if c.length >= minStreamChunkBytes {
+		// A large chunk gets no free memory, so its pages are admitted only when they are read again. Most never are,
+		// since the reader's kernel caches them, and copying them into new memory costs as much CPU as the read. If
+		// small reads were admitted at once, real.records_seek would take 25 % longer on nodes with free memory, and
+		// real.safetensors_read 17 %.
 		free = 0
 	}
 	s.expireGhosts()
