@@ -76,9 +76,21 @@ type dentry struct {
 	isDir  bool
 	serial uint64 // of its latest loan
 	tid    uint32 // with lastRemoval, the thread that removes it
+
+	response   *dentryResponse // of its latest loan, or nil if unknown
+	earlierEnd instant         // the result of findEndLocked before that loan
 }
 
-func (e dentry) isUsableAt(now instant) bool { return now < e.expiry+expirySlack }
+// findEndLocked returns the time from which the kernel no longer uses the dentry without a lookup. That is earlier once
+// its thread is known to have woken up. Otherwise hosts that remove files from one directory would wait for each other
+// whenever one has used those files in the last second, and job.remove_hashed would take half as long again.
+func (e dentry) findEndLocked() instant {
+	end := e.expiry + expirySlack
+	if e.response == nil {
+		return end
+	}
+	return min(end, max(e.earlierEnd, e.expiry+e.response.maxDelay()+maxJiffy))
+}
 
 // NewDentries returns an empty set of dentries.
 func (c *Conn) NewDentries() *Dentries {
@@ -134,8 +146,8 @@ func (d *Dentries) Lend(
 	if ttl == 0 || len(d.current) >= maxDentries || contended {
 		return minTimeout
 	}
-	d.extendLocked(dir, name, dentry{expiry: now + min(ttl, generationTime), isDir: isDir})
-	d.wakeUps.record(r.tid, dir, now)
+	response := d.wakeUps.record(r, dir, now)
+	d.extendLocked(dir, name, dentry{expiry: now + min(ttl, generationTime), isDir: isDir, response: response})
 	return ttl
 }
 
@@ -143,13 +155,26 @@ func (d *Dentries) Lend(
 func (d *Dentries) extendLocked(dir uint64, name string, loan dentry) {
 	d.loans++
 	for _, key := range [...]uint64{d.key(dir, name), d.key(dir, anyName)} {
-		d.current[key] = dentry{expiry: max(d.findLocked(key).expiry, loan.expiry), isDir: loan.isDir, serial: d.loans}
+		earlier := d.findLocked(key)
+		d.current[key] = dentry{
+			expiry: max(earlier.expiry, loan.expiry), isDir: loan.isDir, serial: d.loans,
+			response: loan.response, earlierEnd: earlier.findEndLocked(),
+		}
 	}
 }
 
 // IsCached reports whether the kernel may still use a dentry without a lookup.
 func (d *Dentries) IsCached(dir uint64, name string) bool {
-	return d.find(d.key(dir, name)).isUsableAt(d.conn.now())
+	_, isUsable := d.findLoan(dir, name)
+	return isUsable
+}
+
+// findLoan returns the record of a dentry, and whether the kernel may still use that without a lookup.
+func (d *Dentries) findLoan(dir uint64, name string) (loan dentry, isUsable bool) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	loan = d.findLocked(d.key(dir, name))
+	return loan, d.conn.now() < loan.findEndLocked()
 }
 
 // Invalidate returns once the kernel no longer uses a dentry without a lookup, unless the user has configured a longer
@@ -167,8 +192,8 @@ func (d *Dentries) Invalidate(dir uint64, name string) {
 // record. It does nothing if that record has expired.
 func (d *Dentries) notifyAndWait(dir uint64, next invalidation) {
 	// The record is read only once, because any notification can erase it.
-	loan := d.find(d.key(dir, next.name))
-	if !loan.isUsableAt(d.conn.now()) {
+	loan, isUsable := d.findLoan(dir, next.name)
+	if !isUsable {
 		return
 	}
 
@@ -331,14 +356,15 @@ func (d *Dentries) BeginRename(r Request, fromDir uint64, from string, toDir uin
 	d.mu.Lock()
 	loan := d.findLocked(d.key(fromDir, from))
 	loan.expiry = max(loan.expiry, d.findLocked(d.key(toDir, to)).expiry)
-	if d.conn.now() < loan.expiry+expirySlack {
+	loan.response = nil // the timeout may stem from a loan of either name
+	if d.conn.now() < loan.findEndLocked() {
 		d.extendLocked(fromDir, from, loan)
 		d.extendLocked(toDir, to, loan)
 
 		// A thread that has yet to apply its lookup would start the timeout in the other directory.
 		if fromDir != toDir {
-			d.wakeUps.record(unknownThread, fromDir, d.conn.now())
-			d.wakeUps.record(unknownThread, toDir, d.conn.now())
+			d.wakeUps.record(Request{tid: unknownThread}, fromDir, d.conn.now())
+			d.wakeUps.record(Request{tid: unknownThread}, toDir, d.conn.now())
 		}
 	}
 	d.mu.Unlock()

@@ -107,6 +107,48 @@ func TestExpiryIsNotContention(t *testing.T) {
 	})
 }
 
+// Two hosts that remove files from one directory would otherwise wait for each other's expired dentries.
+func TestLoanEndsEarlyOnceItsThreadsHaveWokenUp(t *testing.T) {
+	const pause = expirySlack / 4
+	const longest = expirySlack + dentryTimeout
+	lookUp := func(f *fixture, d *Dentries, tid uint32, names ...string) {
+		r := f.conn.Begin(tid)
+		for _, name := range names {
+			d.Lend(r, 2, name, false, lease, 0)
+		}
+	}
+	for name, c := range map[string]struct {
+		first  func(*fixture, *Dentries)
+		second uint32 // the thread that looks up another name after the pause
+		want   time.Duration
+	}{
+		"woken thread":  {func(f *fixture, d *Dentries) { lookUp(f, d, 1, "a") }, 1, pause + dentryTimeout + maxJiffy},
+		"silent thread": {func(f *fixture, d *Dentries) { lookUp(f, d, 1, "a") }, 2, longest},
+		"listing":       {func(f *fixture, d *Dentries) { lookUp(f, d, 1, "a", "b") }, 2, longest},
+		"hidden thread": {func(f *fixture, d *Dentries) { lookUp(f, d, unknownThread, "a") }, unknownThread, longest},
+		"one of two threads": {func(f *fixture, d *Dentries) {
+			lookUp(f, d, 2, "a")
+			lookUp(f, d, 1, "a")
+		}, 1, longest},
+		"renamed onto it": {func(f *fixture, d *Dentries) {
+			lookUp(f, d, 2, "b")
+			lookUp(f, d, 1, "a")
+			d.BeginRename(f.conn.Begin(1), 2, "a", 2, "b")
+		}, 1, longest},
+	} {
+		withFile(t, "", func(t *testing.T, f *fixture) {
+			d := f.conn.NewDentries()
+			c.first(f, d)
+			time.Sleep(pause)
+			lookUp(f, d, c.second, "other")
+			time.Sleep(c.want - pause - time.Microsecond)
+			expect(t, name+": cached just before the end", d.IsCached(2, "a"), true)
+			time.Sleep(time.Microsecond)
+			expect(t, name+": cached at the end", d.IsCached(2, "a"), false)
+		})
+	}
+}
+
 func TestRecordLastsUntilItsExpiry(t *testing.T) {
 	const step = expirySlack / 4
 	for phase := step; phase < 2*generationTime; phase += step {
