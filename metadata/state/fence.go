@@ -160,7 +160,9 @@ func (c *applier) deferFence(n *inode) {
 func (c *applier) endEmptying(n *inode) {
 	st := c.fileStatus(n)
 	switch {
-	case !command.IsEmptying(n.Generation) || st.Fence != nil:
+	case !command.IsEmptying(n.Generation):
+	case st.Fence != nil || n.Size == 0:
+		// The file has no accepted contents yet, so old data must still be discarded.
 	case len(st.Holders) > 0:
 		c.revokeGrants(n, true)
 	default:

@@ -50,10 +50,10 @@ type HighWater struct {
 	Epoch      placement.Epoch
 }
 
-// SkipPast raises the counters of s, a state loaded from a dump, to at least the values in found. It must precede
-// [State.AdoptCluster]. The gaps alone do not suffice if an earlier restore has taken place since the dump, because
-// that has issued the values beyond the same gaps.
-func (s *State) SkipPast(found HighWater) {
+// RaiseCounters raises the counters of s, a state loaded from a dump, to at least the values in found. It must precede
+// [State.AdoptCluster], which then adds the gaps. Those alone do not suffice if an earlier restore has taken place
+// since the dump, because that has issued the values beyond the same gaps.
+func (s *State) RaiseCounters(found HighWater) {
 	t := writeLock(s)
 	defer s.mu.Unlock()
 	version, _ := command.ParseToken(found.Generation)

@@ -309,6 +309,11 @@ func TestAcceptedLossEndsEmptyingGeneration(t *testing.T) {
 		r := c.reopenWithTruncation("f", 5000)
 		f := r.Attr.Ino
 		m.finishFence(f, 0)
+		m.commit(&command.AcceptLoss{Inos: []posix.Ino{f}})
+		if a := m.stat(t, f); a.Generation != r.Grant.Generation {
+			t.Error("the writer of an empty file no longer discards its old data")
+		}
+
 		c.report(command.WriteReport{Ino: f, Generation: r.Grant.Generation, Modified: true, End: 70, Closes: closes})
 		m.commit(&command.AcceptLoss{Inos: []posix.Ino{f}})
 		if a := m.stat(t, f); command.IsEmptying(a.Generation) || a.Size != 70 {

@@ -90,7 +90,7 @@ func (s *Service) mergeChunks(ctx context.Context, st *state.State) (*state.Hold
 		return nil, errMapChanged
 	}
 	st.VerifyManifest(describeChunks(groups, st.Map(), m))
-	st.SkipPast(highest)
+	st.RaiseCounters(highest)
 	return holders, nil
 }
 

@@ -20,7 +20,8 @@ const (
 	// up. It is shorter than expirySlack, because programs wait for it.
 	wakeUpSlack = wire.DentryLifetime - dentryTimeout
 
-	// maxJiffy is by how much the kernel may overrun a timeout, with CONFIG_HZ=100.
+	// maxJiffy is the kernel's clock tick with CONFIG_HZ=100. It rounds a timeout up to whole ticks, and may then
+	// overrun it by one more.
 	maxJiffy = 10 * time.Millisecond
 
 	// maxDentries bounds a generation to some tens of MiB. Further names are not cached under a lease.
@@ -77,19 +78,20 @@ type dentry struct {
 	serial uint64 // of its latest loan
 	tid    uint32 // with lastRemoval, the thread that removes it
 
-	response   *dentryResponse // of its latest loan, or nil if unknown
-	earlierEnd instant         // the result of findEndLocked before that loan
+	response   *dentryResponse // of its latest loan, or nil if that does not tell when the timeout begins
+	earlierEnd instant         // covers the earlier loans, whose threads may wake up after that of the latest
 }
 
 // findEndLocked returns the time from which the kernel no longer uses the dentry without a lookup. That is earlier once
 // its thread is known to have woken up. Otherwise hosts that remove files from one directory would wait for each other
-// whenever one has used those files in the last second, and job.remove_hashed would take half as long again.
+// whenever one has used those files in the last second, and job.remove_hashed would take a third longer.
 func (e dentry) findEndLocked() instant {
 	end := e.expiry + expirySlack
 	if e.response == nil {
 		return end
 	}
-	return min(end, max(e.earlierEnd, e.expiry+e.response.maxDelay()+maxJiffy))
+	latestLoanEnd := e.expiry + e.response.maxDelay() + 2*maxJiffy
+	return min(end, max(e.earlierEnd, latestLoanEnd))
 }
 
 // NewDentries returns an empty set of dentries.
@@ -147,6 +149,12 @@ func (d *Dentries) Lend(
 		return minTimeout
 	}
 	response := d.wakeUps.record(r, dir, now)
+
+	// The kernel moves a directory's dentry to the name that another host has given it. A late thread can then still
+	// give it the timeout of a loan of its former name.
+	if isDir {
+		response = nil
+	}
 	d.extendLocked(dir, name, dentry{expiry: now + min(ttl, generationTime), isDir: isDir, response: response})
 	return ttl
 }
@@ -201,8 +209,8 @@ func (d *Dentries) notifyAndWait(dir uint64, next invalidation) {
 	next.done = func() { close(dropped) }
 	d.enqueue(dir, next)
 
-	// Even an expired dentry gets a moment for its notification, in case that its timeout has started very late. In a
-	// directory that is known to be locked, that would only delay each of many names in turn.
+	// Even a dentry that is past its expiry gets a moment for its notification, since its timeout may have started very
+	// late. In a directory that is known to be locked, that would only delay each of many names in turn.
 	now := d.conn.now()
 	contention := d.contentionKey(dir, loan.isDir)
 	left := min(loan.expiry-now, dentryTimeout)

@@ -122,10 +122,13 @@ func TestLoanEndsEarlyOnceItsThreadsHaveWokenUp(t *testing.T) {
 		second uint32 // the thread that looks up another name after the pause
 		want   time.Duration
 	}{
-		"woken thread":  {func(f *fixture, d *Dentries) { lookUp(f, d, 1, "a") }, 1, pause + dentryTimeout + maxJiffy},
+		"woken thread":  {func(f *fixture, d *Dentries) { lookUp(f, d, 1, "a") }, 1, pause + dentryTimeout + 2*maxJiffy},
 		"silent thread": {func(f *fixture, d *Dentries) { lookUp(f, d, 1, "a") }, 2, longest},
 		"listing":       {func(f *fixture, d *Dentries) { lookUp(f, d, 1, "a", "b") }, 2, longest},
 		"hidden thread": {func(f *fixture, d *Dentries) { lookUp(f, d, unknownThread, "a") }, unknownThread, longest},
+		"directory": {func(f *fixture, d *Dentries) {
+			d.Lend(f.conn.Begin(1), 2, "a", true, lease, 0)
+		}, 1, longest},
 		"one of two threads": {func(f *fixture, d *Dentries) {
 			lookUp(f, d, 2, "a")
 			lookUp(f, d, 1, "a")

@@ -36,7 +36,7 @@
 //
 // pageState (pages.go) holds what is known of the kernel, and makes these decisions without locks, clocks or I/O.
 // size.go and io.go carry them out. twins.go, writeback.go and bypasses.go keep the third invariant, and attrs.go and
-// dentries.go the fourth. twinpool.go and spill.go bound the space that twins take.
+// dentries.go with wakeups.go the fourth. twinpool.go and spill.go bound the space that twins take.
 //
 // # Lock order
 //
