@@ -110,6 +110,7 @@ func TestExpiryIsNotContention(t *testing.T) {
 // Two hosts that remove files from one directory would otherwise wait for each other's expired dentries.
 func TestLoanEndsEarlyOnceItsThreadsHaveWokenUp(t *testing.T) {
 	const pause = expirySlack / 4
+	const shortest = pause + dentryTimeout + 2*maxJiffy
 	const longest = expirySlack + dentryTimeout
 	lookUp := func(f *fixture, d *Dentries, tid uint32, names ...string) {
 		r := f.conn.Begin(tid)
@@ -122,7 +123,7 @@ func TestLoanEndsEarlyOnceItsThreadsHaveWokenUp(t *testing.T) {
 		second uint32 // the thread that looks up another name after the pause
 		want   time.Duration
 	}{
-		"woken thread":  {func(f *fixture, d *Dentries) { lookUp(f, d, 1, "a") }, 1, pause + dentryTimeout + 2*maxJiffy},
+		"woken thread":  {func(f *fixture, d *Dentries) { lookUp(f, d, 1, "a") }, 1, shortest},
 		"silent thread": {func(f *fixture, d *Dentries) { lookUp(f, d, 1, "a") }, 2, longest},
 		"listing":       {func(f *fixture, d *Dentries) { lookUp(f, d, 1, "a", "b") }, 2, longest},
 		"hidden thread": {func(f *fixture, d *Dentries) { lookUp(f, d, unknownThread, "a") }, unknownThread, longest},
