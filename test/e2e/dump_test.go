@@ -102,6 +102,27 @@ func TestDumpIsLoadedTwice(t *testing.T) {
 	}
 }
 
+// A write under the older dump's generation must not make the chunk look older than the second rewrite.
+func TestNewerDumpIsLoadedAfterOlder(t *testing.T) {
+	t.Parallel()
+	c := Up(t, 1)
+	dumps := []string{t.TempDir() + "/older", t.TempDir() + "/newer"}
+	mustSucceed(t, c.Client().WriteFile("/f", []byte("----"), 0o644))
+	for _, dump := range dumps {
+		mustSucceed(t, c.Client().WriteFile("/f", []byte("data"), 0o644))
+		c.Run("dump", dump)
+	}
+	for i, dump := range dumps {
+		loseMetadata(t, c)
+		c.Run("load", dump)
+		f, err := c.Client().OpenFile("/f", os.O_WRONLY, 0)
+		mustSucceed(t, err)
+		_, err = f.WriteAt([]byte("x"), int64(i))
+		mustSucceed(t, err, f.Sync(), f.Close())
+	}
+	expectRange(t, c.Client(), "/f", 0, []byte("xxta"))
+}
+
 // loseMetadata deletes all metadata and bootstraps a new cluster over the existing chunks.
 func loseMetadata(t *testing.T, c *Cluster) {
 	t.Helper()

@@ -1,7 +1,6 @@
 package chunkmeta
 
 import (
-	"cmp"
 	"slices"
 
 	"github.com/benchfs/benchfs/internal/base/codec"
@@ -67,7 +66,7 @@ type History struct {
 	Floor    uint64      // requests numbered up to Floor may have been evicted
 	Written  Written
 
-	// Generation is the file's generation at the latest client write, or 0. It tells the data that a file has got
+	// Generation is the file's highest generation at any client write, or 0. It tells the data that a file has got
 	// after it was emptied from the data that it had before.
 	Generation uint64
 
@@ -183,7 +182,10 @@ func (h *History) Merge(next *History) *History {
 	}
 	all := &History{Floor: max(h.Floor, next.Floor), Requests: make([]RequestID, 0, len(h.Requests)+len(next.Requests))}
 	all.Written = h.Written.Merge(next.Written)
-	all.Generation = cmp.Or(next.Generation, h.Generation)
+
+	// A restore of an old dump takes a file back to an earlier generation. If a write then lowered the chunk's, its
+	// data would pass for data from before O_TRUNC once a newer dump is restored, and be discarded.
+	all.Generation = max(next.Generation, h.Generation)
 	for _, id := range h.Requests {
 		if !next.covers(id) {
 			all.Requests = append(all.Requests, id)

@@ -777,6 +777,11 @@ var mutants = []mutant{
 		"./test/e2e", "TestDumpIsLoadedTwice",
 	},
 	{
+		"a write under an old dump lowers its chunk's generation", "internal/model/chunkmeta/history.go",
+		"max(next.Generation, h.Generation)", "max(next.Generation, h.Generation*(1-min(next.Generation, 1)))",
+		"./test/e2e", "TestNewerDumpIsLoadedAfterOlder",
+	},
+	{
 		"a redirection ignores the old stub", "metadata/state/stub.go",
 		"c.findStub(n) == f.Old", "true",
 		"./metadata/state", "TestReleasedFileKeepsItsContents",
