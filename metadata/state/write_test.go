@@ -296,7 +296,7 @@ func TestDumpUnderDeferredFence(t *testing.T) {
 		m.VerifyManifest(nil)
 		isLost := len(m.Freeze().LostFiles()) > 0
 		if size := m.stat(t, f).Size; size != wantSize || isLost != listsNewData {
-			t.Errorf("new data listed: %v; the file has %d bytes, want %d; lost: %v", listsNewData, size, wantSize, isLost)
+			t.Errorf("new data listed: %v; %d bytes, want %d; lost: %v", listsNewData, size, wantSize, isLost)
 		}
 	}
 }

@@ -27,8 +27,8 @@ func newWakeUps() wakeUps {
 	return wakeUps{last: map[uint32]*dentryResponse{}, finished: map[uint64]instant{}}
 }
 
-// record notes that a request is being given a dentry in dir. It returns the response, whose deadline may drop later, or
-// nil if the thread is unknown.
+// record notes that a request is being given a dentry in dir. It returns the response, whose deadline may drop later,
+// or nil if the thread is unknown.
 func (w *wakeUps) record(r Request, dir uint64, now instant) *dentryResponse {
 	deadline := now + expirySlack
 	if r.tid == unknownThread {
