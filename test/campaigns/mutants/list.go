@@ -431,7 +431,7 @@ var mutants = []mutant{
 	},
 	{
 		"heads of different epochs assign the same version", "node/replication/target.go",
-		"uint64(e)<<32", "1<<32",
+		"uint64(e)<<epochShift", "1<<32",
 		"./node/replication", "TestExplore",
 	},
 	{
