@@ -32,21 +32,21 @@ func TestOneWorkerClaimsEachTask(t *testing.T) {
 			mustSucceed(t, os.WriteFile(name, nil, 0o644))
 		}
 	}
-	var workers sync.WaitGroup
-	for _, mount := range append(mounts, mounts...) {
-		workers.Go(func() {
-			for task := range wins {
+
+	// All workers start on each task together. Otherwise one would get ahead, and they would rarely race.
+	for task := range wins {
+		var workers sync.WaitGroup
+		for _, mount := range append(mounts, mounts...) {
+			workers.Go(func() {
 				err := syscall.Rename(fmt.Sprint(mount, "/todo/", task), fmt.Sprintf(targets[task%2], mount, task))
 				if err == nil {
 					wins[task].Add(1)
 				} else if err != syscall.ENOENT {
 					t.Errorf("rename of task %d = %v, want success or ENOENT", task, err)
 				}
-			}
-		})
-	}
-	workers.Wait()
-	for task := range wins {
+			})
+		}
+		workers.Wait()
 		if n := wins[task].Load(); n != 1 {
 			t.Errorf("task %d was claimed %d times", task, n)
 		}

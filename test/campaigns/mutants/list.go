@@ -604,7 +604,7 @@ var mutants = []mutant{
 	{
 		"a lock is refused although its file is closed", "internal/volume/locks/closed.go",
 		"o.mayBeClosed = true", "o.mayBeClosed = false",
-		"./test/integration/posix", "TestLocks",
+		"./internal/volume/locks", "TestLockOfClosedFileEndsBeforeConflictIsReported",
 	},
 	{
 		"a twin is freed while its page is being written back", "internal/mount/fusefs/kcache/twinpool.go",
