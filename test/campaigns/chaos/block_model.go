@@ -111,9 +111,12 @@ func (b block) decode(p []byte) (seq uint64, err error) {
 // execute applies op to the block through h.
 func (b block) execute(ctx context.Context, h *volume.Handle, op blockOp) (outcome, error) {
 	if op.seq != 0 {
-		_, err := h.WriteAt(ctx, b.encode(op.seq), b.off)
+		n, err := h.WriteAt(ctx, b.encode(op.seq), b.off)
 		if isOutcomeUnknown(err) {
 			return outcome{unknown: true}, nil
+		}
+		if err == nil && n != b.bytes {
+			err = fmt.Errorf("short write without an error: %d of %d bytes", n, b.bytes)
 		}
 		return outcome{}, err
 	}
