@@ -70,6 +70,14 @@ func countOffloaded(f fileSystem) int64 {
 	return 0
 }
 
+// flushCloses waits until the leader knows of the files that f has closed. It has no effect on a local directory.
+func flushCloses(ctx context.Context, f fileSystem) error {
+	if r, ok := f.(clusterFS); ok {
+		return volume.Unwrap(r.FS).FlushCloses(ctx)
+	}
+	return nil
+}
+
 type clusterFS struct{ *client.FS }
 
 func (r clusterFS) OpenFile(name string, flag int, perm fs.FileMode) (file, error) {

@@ -79,6 +79,13 @@ func (w worker) runJob(ctx context.Context, fsys fileSystem) error {
 		result, err = work.run(ctx, job.Depth, &done)
 		if err == nil {
 			result.Offloaded = countOffloaded(fsys) - before
+
+			// Closes are committed in the background, and each commit makes this client reject what the nodes have
+			// cached. The next phase would otherwise pay for that, at a random moment.
+			err = flushCloses(ctx, fsys)
+		}
+		if err != nil {
+			result = nil
 		}
 		ended <- result
 	}()
