@@ -77,7 +77,8 @@ func checkScatteredRows(t *testing.T, rows, stride int) {
 func BenchmarkScatteredMsync(b *testing.B) {
 	const pages = 128
 	NeedMount(b)
-	dir := Up(b, 1, "BENCHFS_STORAGE_LOCAL_READS=false").Mount()
+	c := Up(b, 1, "BENCHFS_NETWORK_LOCAL_READS=false")
+	dir := c.Mount()
 	for _, strideKiB := range []int{4, 16, 128, 1024, 8192} {
 		b.Run(fmt.Sprint(strideKiB, "KiB"), func(b *testing.B) {
 			stride := strideKiB << 10
@@ -98,6 +99,9 @@ func BenchmarkScatteredMsync(b *testing.B) {
 				mustSucceed(b, unix.Msync(array, unix.MS_SYNC))
 			}
 		})
+	}
+	if n := c.sumLabeled(0, "benchfs_chunkstore_local_reads_total", nil); n > 0 {
+		b.Errorf("%v reads have bypassed the node", n)
 	}
 }
 
