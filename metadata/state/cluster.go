@@ -140,8 +140,8 @@ func markMissing(t *placement.Target) {
 	}
 }
 
-// markSynced moves a target from Syncing to Serving, or back if m.Stale is set. It skips chains
-// that have changed since the epoch given in the command.
+// markSynced moves a target from Syncing to Serving, back if m.Stale is set, or out of the chain if m.Leaving is set.
+// It skips chains that have changed since the epoch given in the command.
 func (c *applier) markSynced(m *command.Synced) command.Result {
 	next := *c.cluster
 	var copied [placement.MaxReplicas]bool
@@ -163,6 +163,11 @@ func (c *applier) markSynced(m *command.Synced) command.Result {
 			continue
 		}
 		switch {
+		case m.Leaving:
+			// A new goal may want the target again, which does not change the chain's epoch. It then needs a resync.
+			if chain.IsLeaving(m.Target) {
+				chain.Syncing = withoutTarget(chain.Syncing, m.Target)
+			}
 		// The last serving member stays even if it is stale, since there would be nothing to resync from.
 		case m.Stale && len(chain.Serving) > 1 && slices.Contains(chain.Serving, m.Target):
 			chain.Serving = withoutTarget(chain.Serving, m.Target)

@@ -148,6 +148,42 @@ func TestSyncedAcrossSplit(t *testing.T) {
 	}
 }
 
+// A live member that the goal no longer includes receives writes until its head reports that it knows of that.
+func TestLiveMemberLeavesInTwoSteps(t *testing.T) {
+	m := newMachine()
+	m.do(command.Header{}, joinNodes(0, 2, 1, 1))
+	m.fillPools(t)
+	const leaver = 2
+	setState := func(s placement.TargetState) {
+		m.do(command.Header{}, &command.SetTargets{Targets: []placement.TargetID{leaver}, State: s})
+	}
+	getChain := func(group int) placement.Chain { return m.Map().Pools[1][group] }
+	newReport := func(group int) *command.Synced {
+		ref := command.ChainRef{Pool: 1, Group: group, Epoch: getChain(group).Epoch}
+		return &command.Synced{Target: leaver, Chains: []command.ChainRef{ref}, Leaving: true}
+	}
+
+	setState(placement.Decommissioning)
+	if c := getChain(0); slices.Contains(c.Serving, leaver) || !slices.Contains(c.Writers(), leaver) {
+		t.Fatalf("chain = %+v, want the target to receive writes but not to serve", c)
+	}
+	if got := m.Map().Health().Misplaced; got < 2*placement.MinGroups {
+		t.Errorf("%d groups are misplaced, want all that the target has yet to leave", got)
+	}
+	m.commit(newReport(0))
+	if c := getChain(0); slices.Contains(c.Writers(), leaver) {
+		t.Errorf("chain = %+v after the report, want the target gone", c)
+	}
+
+	// The report proves nothing about the target's data, so it must not promote one that is wanted again.
+	late := newReport(1)
+	setState(placement.Up)
+	m.commit(late)
+	if c := getChain(1); !slices.Contains(c.Syncing, leaver) {
+		t.Errorf("chain = %+v after a late report, want the target to resync", c)
+	}
+}
+
 // A resync does not count if either side has restarted since it began, however briefly.
 func TestSyncedAcrossRestart(t *testing.T) {
 	for _, tt := range []struct {

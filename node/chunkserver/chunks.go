@@ -378,7 +378,7 @@ func chunkExists(ctx context.Context, t *target, at *wire.ChunkAddr) (bool, erro
 	_, err := t.ReadAt(ctx, at, nil, 0)
 	switch {
 	case errors.Is(err, chunkstore.ErrNotFound):
-		return false, nil
+		return false, t.confirmAbsence(at)
 	case err == nil, errors.Is(err, io.EOF):
 		return true, nil
 	}
@@ -460,7 +460,7 @@ func (s *Server) chunkMap(ctx context.Context, r *wire.ChunkRange) (*wire.ChunkM
 		return nil, err
 	}
 	if !exists {
-		return &wire.ChunkMapReply{}, t.confirmAbsence(&r.ChunkAddr)
+		return &wire.ChunkMapReply{}, nil
 	}
 	extents, err := t.Store().Extents(ctx, r.Chunk, r.Off, r.Len)
 	if errors.Is(err, chunkstore.ErrNotFound) {

@@ -58,6 +58,33 @@ func (s *Server) repairLoop(ctx context.Context, t *target) error {
 	}
 }
 
+// leaveLoop lets replaced members leave t's chains, until ctx is canceled. It is not part of repairLoop, because a
+// resync can take hours. A member that is leaving because it is full would refuse writes for that long.
+func (s *Server) leaveLoop(ctx context.Context, t *target) error {
+	for ctx.Err() == nil {
+		m := s.cfg.Meta.Map()
+		done, err := t.ConfirmLeaving(ctx, m)
+		if err != nil && ctx.Err() == nil {
+			s.cfg.Log.Debug("a replica that is leaving its chains has not confirmed that; will retry", zap.Error(err))
+		}
+		for i := range done {
+			s.reportSynced(ctx, &done[i])
+		}
+
+		// Only a new map brings new work. But a request or a report may have been lost, and is then repeated.
+		wait, cancel := ctx, func() {}
+		if len(done) > 0 || err != nil {
+			wait, cancel = context.WithTimeout(ctx, repairInterval)
+		}
+		_, err = s.cfg.Meta.WaitMap(wait, m.Epoch)
+		cancel()
+		if err != nil && !errors.Is(err, context.DeadlineExceeded) {
+			break // shutting down
+		}
+	}
+	return nil
+}
+
 // resync updates the lagging replicas in t's chains. It returns true if there were none.
 func (s *Server) resync(ctx context.Context, t *target) bool {
 	done, err := t.Resync(ctx)

@@ -177,6 +177,7 @@ func (s *Server) Run(ctx context.Context) error {
 		g.Go(func() error { return t.fences.evictLoop(ctx) })
 		g.Go(func() error { return t.shadows.pruneLoop(ctx) })
 		g.Go(func() error { return s.repairLoop(ctx, t) })
+		g.Go(func() error { return s.leaveLoop(ctx, t) })
 		g.Go(func() error { return s.flushLoop(ctx, t) })
 		g.Go(func() error { return s.scrubLoop(ctx, t) })
 		g.Go(func() error { return s.watchDisk(ctx, t) })

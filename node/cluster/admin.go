@@ -149,6 +149,14 @@ func (c *Controller) removeNode(ctx context.Context, r *wire.AdministerRequest, 
 		return wire.NotLeader("")
 	}
 
+	d, err := c.detector.Current()
+	if err != nil {
+		return err
+	}
+	if err := d.revokeLease(m, r.Node, ids); err != nil {
+		return err
+	}
+
 	// The targets leave their chains first, then the map, and the node leaves Raft last. No chain ever names a
 	// target that the map lacks.
 	// If a later step fails, nothing is undone here. The request can be repeated while the map lists the node, and
@@ -157,6 +165,9 @@ func (c *Controller) removeNode(ctx context.Context, r *wire.AdministerRequest, 
 	if err := c.planner.submit(ctx, out, 0); err != nil {
 		return err
 	}
+
+	// The node's other targets need the lease again. After an error above, the command might yet be committed.
+	d.restoreLease(r.Node)
 	var remove command.Command = &command.RemoveNode{Node: r.Node}
 	if r.Dir != "" {
 		remove = &command.DropTargets{Targets: ids}

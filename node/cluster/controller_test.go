@@ -170,6 +170,38 @@ func TestAdminister(t *testing.T) {
 	})
 }
 
+// A live node leaves its chains only after its last lease has ended, and returns to service if nobody waits for that.
+func TestRemovalOutwaitsLease(t *testing.T) {
+	withLeader(t, func(t *testing.T, l *testLeader) {
+		remove := &wire.AdministerRequest{Action: wire.Remove, Node: "b"}
+		renewLease := func() bool {
+			reply, err := l.handleHeartbeat(t.Context(), &wire.HeartbeatRequest{
+				Node: "b", Epoch: l.cfg.Meta.Map().Epoch, Targets: []wire.TargetUsage{{Target: 2, Bytes: testCapacity}},
+			})
+			check(t, err)
+			return reply.Lease
+		}
+		l.run(time.Second, "abc")
+		if _, err := l.administer(t.Context(), remove); err == nil || renewLease() {
+			t.Fatalf("the node was removed at once, or still gets a lease: %v", err)
+		}
+		if got := l.run(holdDown+2*testDownAfter, "abc").State; got != placement.Up || !renewLease() {
+			t.Fatalf("after an abandoned removal, the target is %v, want it up and with a lease", got)
+		}
+
+		leaseEnd := time.Now().Add(timing.NodeLease)
+		for range 20 {
+			if _, err := l.administer(t.Context(), remove); err == nil {
+				break
+			}
+			l.run(timing.HeartbeatInterval, "abc")
+		}
+		if _, isMember := l.cfg.Meta.Map().Node("b"); isMember || time.Now().Before(leaseEnd) {
+			t.Errorf("member = %t, %v after the end of its lease", isMember, time.Since(leaseEnd))
+		}
+	})
+}
+
 // In its first heartbeat, each node claims all the free space of the disk.
 func TestStatusDividesSharedDisk(t *testing.T) {
 	withLeader(t, func(t *testing.T, l *testLeader) {

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -113,6 +114,44 @@ func (d *failureDetector) recordHeartbeat(
 	}
 }
 
+// beingRemoved is the fault of a node whose lease has been revoked.
+const beingRemoved = "it is being removed"
+
+// revokeLease returns nil if a node's targets can be taken out of their chains at once. Otherwise it stops renewing
+// the node's lease, and returns a transient error until that has ended. With a lease and an old map, the targets would
+// serve reads while they miss writes.
+func (d *failureDetector) revokeLease(m *placement.Map, node placement.NodeID, ids []placement.TargetID) (err error) {
+	d.update(node, func(h *nodeHealth) {
+		mayServe := func(id placement.TargetID) bool {
+			t, _ := m.Target(id)
+			return t.State.Online() && m.UsesTarget(id) && (!h.reported || h.serves(id))
+		}
+		if !slices.ContainsFunc(ids, mayServe) {
+			return
+		}
+
+		// The hold outlasts the client's next retry, and ends by itself if the client gives up.
+		h.setFault(beingRemoved, d.downAfter())
+		if end := time.Now().Add(timing.MinDownAfter); end.After(h.holdUntil) {
+			h.holdUntil = end
+		}
+		if time.Since(h.last) < timing.MinDownAfter {
+			err = wire.Busy("waiting for the lease of node %s to end", node)
+		}
+	})
+	return err
+}
+
+// restoreLease undoes revokeLease once the targets have left their chains.
+func (d *failureDetector) restoreLease(node placement.NodeID) {
+	d.update(node, func(h *nodeHealth) {
+		if h.fault == beingRemoved {
+			h.fault = ""
+			h.holdUntil = time.Time{}
+		}
+	})
+}
+
 // trackDowntime records whether a target is up and returns how long it has been down in this term.
 func (d *failureDetector) trackDowntime(id placement.TargetID, up bool) time.Duration {
 	d.mu.Lock()
@@ -186,7 +225,7 @@ type nodeHealth struct {
 	stall       string          // see wire.HeartbeatRequest.Stalled
 	stallHeard  time.Time       // when that was reported
 
-	// The remaining fields are set by review; deadTargets also sets failingOver.
+	// The remaining fields are set by review; deadTargets also sets failingOver, and revokeLease the fault.
 	expired     bool   // no lease was renewed for cluster.down_after
 	failingOver bool   // the targets are about to be marked down, so no lease may be granted
 	brokenLink  string // a broken link of which the node is either end

@@ -31,7 +31,8 @@ func IsComplete(version uint64) bool { return version != versionPartial && versi
 
 // applyAndReplicate assigns the next version to a mutation and concurrently applies it locally and
 // sends it down the chain. Stale members are then repaired. It runs on the head, with the chunk
-// locked exclusively.
+// locked exclusively. The chain's epoch must have been checked under that lock, as [Target.isClean] does. Otherwise
+// the next version might be one that a new head assigns too.
 //
 // If the head's replica is corrupt, it returns a retryable error: another member will soon become
 // the head.
@@ -46,9 +47,6 @@ func (t *Target) applyAndReplicate(
 			err = wire.Busy("head replica: %v", err)
 		}
 	}()
-	if err := t.recheckEpoch(at, chain.Epoch); err != nil {
-		return err // the next version might be one that the new head assigns too
-	}
 	if prev == versionCorrupt && len(chain.Serving) > 1 {
 		// The real version is lost, so a new one could collide with another replica's.
 		return wire.Busy("head replica is corrupt; waiting for failover")

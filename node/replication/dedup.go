@@ -85,5 +85,10 @@ func (t *Target) WasApplied(ctx context.Context, at *wire.ChunkAddr, reqID chunk
 		return false, err
 	}
 	_, done, err := t.checkDuplicate(ctx, at.Chunk, reqID, false)
+
+	// If the chain has moved since, the chunk and its history may have been removed or replaced.
+	if err := t.CheckEpoch(at); err != nil {
+		return false, err
+	}
 	return done, err
 }

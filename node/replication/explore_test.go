@@ -40,8 +40,8 @@ var register = porcupine.Model{
 }
 
 // TestExplore model-checks a chain of three targets. It explores interleavings of concurrent writes
-// and reads, two faults, and the resulting cluster map changes. Every history must be linearizable,
-// and the replicas must converge.
+// and reads, two faults or decommissions, and the resulting cluster map changes.
+// Every history must be linearizable, and the replicas must converge.
 //
 // CHAIN_EXPLORE overrides the number of runs.
 func TestExplore(t *testing.T) {
@@ -144,6 +144,17 @@ var seedSchedules = [][]string{
 		"2 gets the map", "3 gets the map", "version 100000000 to 2", "b's 2 to 2", "version 300000000 to 3",
 		"version 300000000 to 1",
 	},
+	{ // a retry waits for the lock on a head that is then deposed, and forgets that its chunk is dirty
+		"2 will fail a write", "a's 1 to 1", "version 100000000 to 2", "version 100000000 to 3",
+		"c's 0 to 1", "a's 1 to 1",
+		"1 is partitioned from the metadata", "1 is marked down", "2 gets the map", "3 gets the map",
+		"1 reconnects", "1 resyncs", "1 resyncs", "version 100000001 to 2",
+		"c's 0 to 2",
+	},
+	{ // a client with a stale map reads from a live target that is leaving the chain
+		"c's 0 to 1", "3 is decommissioned", "1 gets the map", "2 gets the map", "1 resyncs",
+		"b's 2 to 1", "b's 2 to 1", "version 200000000 to 2", "c's 0 to 3",
+	},
 }
 
 // explorer tracks visited states and unexplored schedules.
@@ -160,6 +171,7 @@ const maxSteps = 40
 func (e *explorer) run(t *testing.T, steps []string) int {
 	sim := newSimulation(2)
 	defer sim.shutdown()
+	sim.cluster.Pools[2][group].Goal = []placement.TargetID{1, 2, 3}
 	sim.startClient("a", func(c *simClient) {
 		c.write(1)
 		c.read(2)
@@ -263,7 +275,17 @@ func (sim *simulation) enabledSteps() map[string]func() {
 			sim.updateChain(func(c *placement.Chain) { markDown(c, m.id) })
 		})
 		addStep("starts", !alive, func() { sim.restart(m) })
-		addStep("rejoins", alive && m.partitioned, func() { sim.rejoin(m) })
+		isOffline := slices.Contains(chain.Offline, m.id)
+		addStep("reconnects", alive && m.partitioned && isOffline, m.reconnect)
+		addStep("rejoins", alive && (m.partitioned || isOffline), func() { sim.rejoin(m) })
+		addStep("is decommissioned", len(chain.Goal) == len(sim.members) && sim.faults > 0, func() {
+			sim.faults--
+			isMember := func(id placement.TargetID) bool { return id == m.id }
+			sim.updateChain(func(c *placement.Chain) { c.Goal = slices.DeleteFunc(c.Goal, isMember) })
+		})
+		addStep("is recommissioned", !slices.Contains(chain.Goal, m.id), func() {
+			sim.updateChain(func(c *placement.Chain) { c.Goal = []placement.TargetID{1, 2, 3} })
+		})
 		addStep("gets the map", alive && !m.partitioned && m.known.Epoch < sim.cluster.Epoch, m.refreshMap)
 		addStep("resyncs", alive && !m.syncing &&
 			(len(m.dirty) > 0 || m.isHead() && len(m.known.Pools[2][group].Syncing) > 0), m.startResync)
@@ -290,6 +312,11 @@ func (sim *simulation) restart(m *member) {
 
 func (sim *simulation) rejoin(m *member) {
 	sim.updateChain(func(c *placement.Chain) { markUp(c, m.id) })
+	m.reconnect()
+}
+
+// reconnect ends a partition from the metadata. The member gets a lease together with the current map.
+func (m *member) reconnect() {
 	m.partitioned = false // first, because the new map wakes up requests that read it
 	m.refreshMap()
 }

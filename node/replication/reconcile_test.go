@@ -3,6 +3,7 @@ package replication
 import (
 	"context"
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -47,7 +48,12 @@ func (sim *simulation) isolateHead() *wire.ChunkAddr {
 // A write arrives at a sole member after a recovery step has read the chunk's length, and before it writes that back.
 func TestUnreplicatedWriteSurvivesRecovery(t *testing.T) {
 	read := func(head *Target, ctx context.Context, at *wire.ChunkAddr) error {
-		return head.WithCommitted(ctx, at, func() error { return nil })
+		// The read reconciles the chunk, and must then find that its chain has been replaced.
+		err := head.WithCommitted(ctx, at, func() error { return nil })
+		if s, ok := errors.AsType[*wire.Status](err); !ok || s.Class != wire.Redirect {
+			return fmt.Errorf("read returned %w, want a redirect", err)
+		}
+		return nil
 	}
 	mark := func(head *Target, ctx context.Context, at *wire.ChunkAddr) error {
 		_, err := head.markForRepair(ctx, at.Chunk)

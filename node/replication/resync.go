@@ -46,24 +46,8 @@ func (t *Target) Resync(ctx context.Context) ([]command.Synced, error) {
 	if m.Epoch == t.settled { // an idle target must not scan all chains
 		return nil, nil
 	}
-
-	// Each reference has the chain's epoch. If the chain changes while we copy, the member may miss writes, and the
-	// metadata service then ignores our report.
-	chains := map[placement.TargetID]map[command.ChainRef]bool{}
-	for p, pool := range m.Pools {
-		for g, c := range pool {
-			if len(c.Serving) == 0 || c.Serving[0] != t.cfg.ID {
-				continue
-			}
-			for _, id := range c.Syncing {
-				if chains[id] == nil {
-					chains[id] = map[command.ChainRef]bool{}
-				}
-				chains[id][command.ChainRef{Pool: p, Group: g, Epoch: c.Epoch}] = true
-			}
-		}
-	}
-	if len(chains) == 0 {
+	joining := listSyncing(m, t.cfg.ID, false)
+	if len(joining) == 0 {
 		t.settled = m.Epoch
 		return nil, nil
 	}
@@ -79,26 +63,61 @@ func (t *Target) Resync(ctx context.Context) ([]command.Synced, error) {
 	t.progress.reset()
 	defer t.progress.reset()
 
-	// Members are independent, so that one which is slow or dead does not keep the others from serving.
+	copySlots := semaphore.NewWeighted(maxConcurrentCopies)
+	return joining.forEach(func(id placement.TargetID) error {
+		s := resyncer{Target: t, m: m, to: id, chains: joining[id], copySlots: copySlots}
+		return s.run(ctx)
+	})
+}
+
+// memberChains holds a set of chains for each of some members.
+type memberChains map[placement.TargetID]map[command.ChainRef]bool
+
+// listSyncing returns either the leaving or the other syncing members of the chains that have the given head.
+func listSyncing(m *placement.Map, head placement.TargetID, leaving bool) memberChains {
+	chains := memberChains{}
+	for p, pool := range m.Pools {
+		for g, c := range pool {
+			if len(c.Serving) == 0 || c.Serving[0] != head {
+				continue
+			}
+			for _, id := range c.Syncing {
+				if c.IsLeaving(id) != leaving {
+					continue
+				}
+				if chains[id] == nil {
+					chains[id] = map[command.ChainRef]bool{}
+				}
+
+				// Each reference has the chain's epoch. If the chain changes while we copy, the member may miss
+				// writes, and the metadata service then ignores our report.
+				chains[id][command.ChainRef{Pool: p, Group: g, Epoch: c.Epoch}] = true
+			}
+		}
+	}
+	return chains
+}
+
+// forEach calls fn for all members concurrently, so that one which is slow or dead does not hold up the others. It
+// returns a report for each member whose call has succeeded, unless that call has emptied the member's set.
+func (chains memberChains) forEach(fn func(placement.TargetID) error) ([]command.Synced, error) {
 	var mu sync.Mutex
 	var done []command.Synced
 	var errs []error
-	var members sync.WaitGroup
-	copySlots := semaphore.NewWeighted(maxConcurrentCopies)
-	for id, d := range chains {
-		members.Go(func() {
-			s := resyncer{Target: t, m: m, to: id, chains: d, copySlots: copySlots}
-			err := s.run(ctx)
+	var calls sync.WaitGroup
+	for id, set := range chains {
+		calls.Go(func() {
+			err := fn(id)
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {
-				errs = append(errs, fmt.Errorf("resync target %d: %w", id, err))
-			} else if len(d) > 0 { // copyPending empties d if it gives up
-				done = append(done, command.Synced{Target: id, Chains: slices.Collect(maps.Keys(d))})
+				errs = append(errs, fmt.Errorf("target %d: %w", id, err))
+			} else if len(set) > 0 {
+				done = append(done, command.Synced{Target: id, Chains: slices.Collect(maps.Keys(set))})
 			}
 		})
 	}
-	members.Wait()
+	calls.Wait()
 	return done, errors.Join(errs...)
 }
 
@@ -212,7 +231,7 @@ func (s *resyncer) copyPending(ctx context.Context) error {
 		}
 	}
 	if len(s.pending) > 0 {
-		// Resync shares this map, and reports only the chains that are left in it.
+		// The caller shares this map, and reports only the chains that remain in it.
 		clear(s.chains)
 	}
 	return nil

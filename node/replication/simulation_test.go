@@ -123,7 +123,8 @@ func (sim *simulation) deliverAll() {
 	}
 }
 
-// updateChain applies fn to the chain and publishes a new cluster map if it changed.
+// updateChain applies fn to the chain, moves it toward its goal if it has one, and publishes a new cluster map if it
+// changed.
 func (sim *simulation) updateChain(fn func(*placement.Chain)) {
 	m := *sim.cluster
 	m.Epoch++
@@ -131,15 +132,20 @@ func (sim *simulation) updateChain(fn func(*placement.Chain)) {
 	c := &m.Pools[2][group]
 	*c = placement.Chain{
 		Epoch: c.Epoch, Serving: slices.Clone(c.Serving), Syncing: slices.Clone(c.Syncing),
-		Offline: slices.Clone(c.Offline),
+		Offline: slices.Clone(c.Offline), Goal: slices.Clone(c.Goal),
 	}
 	fn(c)
-	if !c.SameMembers(sim.cluster.Pools[2][group]) {
+	m.AdvanceRebalance()
+	c = &m.Pools[2][group]
+	before := sim.cluster.Pools[2][group]
+	if !c.SameMembers(before) {
 		c.Epoch = m.Epoch
-		sim.mu.Lock() // a client that a timer wakes is not ordered after this step
-		defer sim.mu.Unlock()
-		sim.cluster = &m
+	} else if slices.Equal(c.Goal, before.Goal) {
+		return
 	}
+	sim.mu.Lock() // a client that a timer wakes is not ordered after this step
+	defer sim.mu.Unlock()
+	sim.cluster = &m
 }
 
 func moveTarget(id placement.TargetID, from, to *[]placement.TargetID) {
@@ -173,6 +179,13 @@ func markSynced(c *placement.Chain, id placement.TargetID, e placement.Epoch) {
 	}
 	if len(c.Serving) == 3 {
 		slices.Sort(c.Serving)
+	}
+}
+
+// markLeft drops a leaving member, unless the chain has changed since epoch e.
+func markLeft(c *placement.Chain, id placement.TargetID, e placement.Epoch) {
+	if c.Epoch == e && c.IsLeaving(id) {
+		moveTarget(id, &c.Syncing, new([]placement.TargetID))
 	}
 }
 
@@ -378,12 +391,17 @@ func (m *member) startResync() {
 	m.runs.Go(func() {
 		defer func() { m.syncing = false }()
 		_ = t.RequestReconcile(ctx) // retried in the next round
+		left, _ := t.ConfirmLeaving(ctx, m.Map())
 		done, _ := t.Resync(ctx)
-		for _, s := range done {
+		for _, s := range slices.Concat(left, done) {
 			if m.sim.holdMessage(ctx, fmt.Sprintf("report that %d is in sync", s.Target)) != nil {
 				return
 			}
-			m.sim.updateChain(func(c *placement.Chain) { markSynced(c, s.Target, s.Chains[0].Epoch) })
+			mark := markSynced
+			if s.Leaving {
+				mark = markLeft
+			}
+			m.sim.updateChain(func(c *placement.Chain) { mark(c, s.Target, s.Chains[0].Epoch) })
 		}
 	})
 }

@@ -11,6 +11,7 @@
 //     so that a failover does not take back what a reader has seen.
 //   - A request's ID is stored with its data, so a retry is applied once, on whichever head it arrives.
 //   - A request from before the chain's last change is rejected, and a replicated read needs the node's lease.
+//   - A replaced member receives all mutations until its lease has ended, or it has a map in which it does not serve.
 //
 // Package node/chunkserver has one [Target] per storage directory, passes chunk RPCs to it and
 // drives its background work. A Target calls its local [chunkstore.Store] and, over RPC, the other
@@ -24,10 +25,9 @@
 //	repair.go    repairReplica sends a full copy to any member with the wrong version
 //	commit.go    commit marks the chunk clean and notifies the members
 //
-// Recovery is in reconcile.go (interrupted mutations), resync.go (new and returning members) and
-// scrub.go (corruption). Resync (compare.go) and the removal of strays (strays.go) work from an index
-// by placement group (catalog.go). DESIGN.md describes the protocol and its safety
-// argument.
+// Recovery is in reconcile.go (interrupted mutations), resync.go (new and returning members), leave.go (replaced
+// members) and scrub.go (corruption). Resync (compare.go) and the removal of strays (strays.go) work from an index by
+// placement group (catalog.go). DESIGN.md describes the protocol and its safety argument.
 package replication
 
 import (
@@ -319,22 +319,40 @@ func (t *Target) lockClean(ctx context.Context, at *wire.ChunkAddr, chain placem
 		if err != nil {
 			return nil, err
 		}
-		if !t.isDirty(at.Chunk) {
+		clean, err := t.isClean(at, chain.Epoch)
+		if clean {
 			return unlock, nil
 		}
 		unlock()
+		if err != nil {
+			return nil, err
+		}
 		if !head {
 			return nil, newRedirect(chain.Epoch, "chunk has an uncommitted write; read from the chain head")
 		}
 		err = t.reconcileIfDirty(ctx, at, chain)
 		// A full member keeps its stale replica, but the head's remains readable; see [Target.applyEverywhere].
 		if errors.Is(err, syscall.ENOSPC) {
-			return t.locks.lockShared(ctx, at.Chunk)
+			return t.lockUnderEpoch(ctx, at, chain.Epoch)
 		}
 		if err != nil {
 			return nil, err
 		}
 	}
+}
+
+// lockUnderEpoch locks the chunk for reading, unless its chain of epoch e has been replaced. The lock's previous
+// holder may then have applied a mutation that the new chain has rejected.
+func (t *Target) lockUnderEpoch(ctx context.Context, at *wire.ChunkAddr, e placement.Epoch) (func(), error) {
+	unlock, err := t.locks.lockShared(ctx, at.Chunk)
+	if err != nil {
+		return nil, err
+	}
+	if err := t.recheckEpoch(at, e); err != nil {
+		unlock()
+		return nil, err
+	}
+	return unlock, nil
 }
 
 // reconcileIfDirty makes all members match the head's replica after an incomplete mutation.
@@ -350,9 +368,10 @@ func (t *Target) reconcileIfDirty(ctx context.Context, at *wire.ChunkAddr, chain
 }
 
 func (t *Target) reconcileIfDirtyLocked(ctx context.Context, at *wire.ChunkAddr, chain placement.Chain) error {
-	if !t.isDirty(at.Chunk) {
-		return nil
+	if clean, err := t.isClean(at, chain.Epoch); clean || err != nil {
+		return err
 	}
+
 	// Replicate a no-op that only bumps the version. Members that are not at the previous version
 	// receive a full copy.
 	info, err := t.cfg.Store.Stat(ctx, at.Chunk)
@@ -528,6 +547,20 @@ func (t *Target) latestVersion(id chunkmeta.ID, stored uint64) uint64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return max(stored, t.dirty[id])
+}
+
+// isClean reports whether all members of the chunk's chain of epoch e hold the local replica's version. It returns
+// a redirect if that chain has been replaced. The chunk must be locked.
+func (t *Target) isClean(at *wire.ChunkAddr, e placement.Epoch) (bool, error) {
+	dirty := t.isDirty(at.Chunk)
+
+	// A target that has left the chain forgets its dirty marks; see RequestReconcile. A request that was waiting for
+	// the lock would then take a failed write for a committed one, and expose it or acknowledge its retry. The map
+	// is read after the mark, so it is at least as new as the map under which the mark was dropped.
+	if err := t.recheckEpoch(at, e); err != nil {
+		return false, err
+	}
+	return !dirty, nil
 }
 
 func (t *Target) isDirty(id chunkmeta.ID) bool {

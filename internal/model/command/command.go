@@ -383,11 +383,13 @@ type ChainRef struct {
 }
 
 // Synced records that Target has finished resyncing Chains and may serve them. With Stale set, it
-// instead demotes Target to syncing, in the chains that have another serving replica.
+// instead demotes Target to syncing, in the chains that have another serving replica. With Leaving
+// set, it records that Target knows that it no longer serves Chains, and drops it from those that it is leaving.
 type Synced struct {
-	Target placement.TargetID
-	Chains []ChainRef
-	Stale  bool
+	Target  placement.TargetID
+	Chains  []ChainRef
+	Stale   bool
+	Leaving bool
 }
 
 // SetTargets changes the state of targets. An empty list only installs the plan.

@@ -234,7 +234,7 @@ func (l *ChainRef) Code(c *codec.Coder) {
 func (m *Synced) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Target)
 	codec.Messages(c, &m.Chains)
-	c.Bool(&m.Stale)
+	c.Bits(&m.Stale, &m.Leaving)
 }
 
 // Code implements [codec.Message].

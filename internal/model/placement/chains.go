@@ -69,7 +69,7 @@ func (m *Map) updateAvailability() {
 }
 
 // AdvanceRebalance moves the chains one step toward their goals. A chain whose goal members all
-// serve drops its other members. The remaining chains start to resync their missing members, a
+// serve lets its other members leave. The remaining chains start to resync their missing members, a
 // limited number at a time, those with the fewest replicas first.
 func (m *Map) AdvanceRebalance() {
 	var waiting []*Chain
@@ -86,7 +86,7 @@ func (m *Map) AdvanceRebalance() {
 				c.Syncing = next[1:]
 			}
 		case m.OnlineReplicas(c) == 0: // no source to copy from; must not occupy a resync slot
-		case len(c.Syncing) > 0:
+		case c.isResyncing():
 			busy++
 		case len(m.missingMembers(c)) > 0:
 			waiting = append(waiting, c)
@@ -97,7 +97,7 @@ func (m *Map) AdvanceRebalance() {
 	// the same.
 	slices.SortStableFunc(waiting, func(a, b *Chain) int { return cmp.Compare(len(a.Serving), len(b.Serving)) })
 	for _, c := range waiting[:min(len(waiting), max(m.limitSyncingChains()-busy, 0))] {
-		c.Syncing = m.missingMembers(c)
+		c.Syncing = slices.Concat(c.Syncing, m.missingMembers(c))
 	}
 }
 
@@ -235,18 +235,23 @@ func partitionTargets(ids []TargetID, match func(TargetID) bool) (yes, no []Targ
 	return yes, no
 }
 
-// pruneMembers drops members that are not in the goal. Serving members are dropped only once all
-// goal members serve.
+// pruneMembers drops the offline members that are not in the goal. Once all goal members serve, the other serving
+// members start to leave; see [Chain.IsLeaving].
 func (g *Chain) pruneMembers() {
-	stray := func(id TargetID) bool { return !slices.Contains(g.Goal, id) }
 	if len(g.Goal) == 0 {
 		return
 	}
-	g.Syncing = slices.DeleteFunc(slices.Clone(g.Syncing), stray)
-	g.Offline = slices.DeleteFunc(slices.Clone(g.Offline), stray)
-	if !slices.ContainsFunc(g.Goal, func(id TargetID) bool { return !slices.Contains(g.Serving, id) }) {
-		g.Serving = g.Goal
+	isStray := func(id TargetID) bool { return !slices.Contains(g.Goal, id) }
+	_, g.Offline = partitionTargets(g.Offline, isStray)
+	if slices.ContainsFunc(g.Goal, func(id TargetID) bool { return !slices.Contains(g.Serving, id) }) {
+		return
 	}
+
+	// An online member has a lease, and serves reads until it gets this map. If it were dropped here, it would miss
+	// writes meanwhile. As a syncing member it still receives them, and must get the map before it accepts one.
+	leaving, _ := partitionTargets(g.Serving, isStray)
+	g.Syncing = slices.Concat(g.Syncing, leaving)
+	g.Serving = g.Goal
 }
 
 // missingMembers returns the goal targets that are up but not yet members of c.
@@ -271,7 +276,7 @@ func (m *Map) UsesTarget(id TargetID) bool {
 
 // Health counts chains by condition. A chain can be in several categories.
 type Health struct {
-	Misplaced   int // serving members differ from the goal
+	Misplaced   int // serving members differ from the goal, or a member has yet to leave
 	Degraded    int // fewer online replicas than the goal, but at least one
 	Unavailable int // no online replica
 
@@ -284,13 +289,13 @@ func (m *Map) Health() (h Health) {
 	for _, pool := range m.Pools {
 		for _, c := range pool {
 			up := m.OnlineReplicas(&c)
-			if !slices.Equal(c.Serving, c.Goal) {
+			if !slices.Equal(c.Serving, c.Goal) || slices.ContainsFunc(c.Syncing, c.IsLeaving) {
 				h.Misplaced++
 				if up == 0 || len(c.Syncing) == 0 && len(m.missingMembers(&c)) == 0 {
 					h.Stuck++
 				}
 			}
-			if len(c.Syncing) > 0 {
+			if c.isResyncing() {
 				h.Syncing++
 			}
 			switch {

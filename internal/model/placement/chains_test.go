@@ -37,9 +37,10 @@ func (m *Map) converge(t *testing.T) (added int) {
 				if len(c.Serving) == 0 {
 					t.Fatalf("pool %d group %d: no serving member", i, g)
 				}
-				added += len(c.Syncing)
+				_, joining := partitionTargets(c.Syncing, c.IsLeaving)
+				added += len(joining)
 				busy = busy || len(c.Syncing) > 0
-				c.Serving, c.Syncing = slices.Concat(c.Serving, c.Syncing), nil
+				c.Serving, c.Syncing = slices.Concat(c.Serving, joining), nil
 			}
 		}
 		if !busy {

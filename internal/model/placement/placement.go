@@ -188,7 +188,7 @@ func (t *Target) Code(c *codec.Coder) {
 type Chain struct {
 	Epoch   Epoch      // last change of the chain; requests with an older epoch are rejected
 	Serving []TargetID // hold every acknowledged write
-	Syncing []TargetID // receive new writes while they resync older data
+	Syncing []TargetID // receive new writes while they resync older data, or until they have left
 	Offline []TargetID // down while others serve; must resync when they return
 	Goal    []TargetID // desired members once rebalancing is complete
 	// LossEpoch is the last epoch at which unsynced data may have been lost, because every up-to-date
@@ -225,6 +225,17 @@ func (g *Chain) Code(c *codec.Coder) {
 
 // Writers returns a new list of the members that receive writes, head first.
 func (g *Chain) Writers() []TargetID { return slices.Concat(g.Serving, g.Syncing) }
+
+// IsLeaving reports whether target id is a syncing member that the goal does not include. Such a member needs no
+// resync. It is dropped once it is known to have a map in which it does not serve.
+func (g *Chain) IsLeaving(id TargetID) bool {
+	return len(g.Goal) > 0 && slices.Contains(g.Syncing, id) && !slices.Contains(g.Goal, id)
+}
+
+// isResyncing reports whether a member is being brought up to date.
+func (g *Chain) isResyncing() bool {
+	return slices.ContainsFunc(g.Syncing, func(id TargetID) bool { return !g.IsLeaving(id) })
+}
 
 // isSettled reports whether exactly the members of the goal serve.
 func (g *Chain) isSettled() bool {

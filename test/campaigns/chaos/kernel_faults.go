@@ -11,6 +11,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/test/e2e"
 	"github.com/benchfs/benchfs/test/support/blockdev"
 	"github.com/benchfs/benchfs/test/support/tapswitch"
@@ -77,7 +78,15 @@ func impairLinks(t tapswitch.Impairment, w linkSelector) func(*nemesis) bool {
 				}
 			}
 		}
-		n.sleepUpTo(8000)
+
+		// A fault that ends just as the failover happens delivers old requests together with the new map. A uniform
+		// duration would seldom hit that second.
+		if n.r.IntN(2) == 0 {
+			time.Sleep(timing.MinDownAfter)
+			n.sleepUpTo(1000)
+		} else {
+			n.sleepUpTo(8000)
+		}
 		return n.network.Heal() > 0
 	}
 }

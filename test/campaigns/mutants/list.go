@@ -383,6 +383,32 @@ var mutants = []mutant{
 		"./node/replication", "TestExplore",
 	},
 	{
+		"a deposed head acknowledges the retry of a failed write", "node/replication/target.go",
+		"if clean, err := t.isClean(at, chain.Epoch); clean || err != nil {\n\t\treturn err",
+		"if !t.isDirty(at.Chunk) {\n\t\treturn nil",
+		"./node/replication", "TestExplore",
+	},
+	{
+		"a deposed head exposes a failed write", "node/replication/target.go",
+		"clean, err := t.isClean(at, chain.Epoch)\n", "clean := !t.isDirty(at.Chunk)\n",
+		"./node/replication", "TestDeposedHeadExposesNoFailedWrite",
+	},
+	{
+		"a rebalance drops a replica that still serves reads", "internal/model/placement/chains.go",
+		"g.Syncing = slices.Concat(g.Syncing, leaving)", "_ = leaving",
+		"./node/replication", "TestExplore",
+	},
+	{
+		"a replica leaves before it has the map", "node/replication/leave.go",
+		"Epoch: m.Epoch, After: maxChunkID", "After: maxChunkID",
+		"./node/replication", "TestMemberLeavesOnceItHasTheMap",
+	},
+	{
+		"a node is removed while it has a lease", "node/cluster/detector.go",
+		"if time.Since(h.last) < timing.MinDownAfter {", "if false {",
+		"./node/cluster", "TestRemovalOutwaitsLease",
+	},
+	{
 		"a replica serves uncommitted data", "node/replication/chain.go",
 		"t.markDirty(r.Chunk, r.Version)\n\tmut :=", "mut :=",
 		"./node/replication", "TestExplore",
@@ -445,8 +471,8 @@ var mutants = []mutant{
 		"./node/replication", "TestRollbackOfFirstWrite",
 	},
 	{
-		"a deposed head continues its successor's versions", "node/replication/chain.go",
-		"t.recheckEpoch(at, chain.Epoch)", "error(nil)",
+		"a deposed head continues its successor's versions", "node/replication/target.go",
+		"t.recheckEpoch(at, e); err", "error(nil); err",
 		"./node/replication", "TestDeposedHeadAssignsNoVersion",
 	},
 	{
