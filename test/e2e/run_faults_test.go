@@ -84,16 +84,16 @@ func TestRunAwaitsAndKillsItsDescendants(t *testing.T) {
 	j.run(0, `benchfs run --mount fs -- sh -c 'setsid env -i TMPDIR=$TMPDIR sleep 600 &'`)
 }
 
-func TestRunWarnsOfMountInSchedulersTempDir(t *testing.T) {
+func TestRunRefusesMountInSchedulersTempDir(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
 	sh(t, j.dir, "mkdir 4711.1.all.q")
-	for mount, want := range map[string]bool{"4711.1.all.q/fs": true, "fs": false} {
-		out := j.run(0, "env JOB_ID=4711 TMPDIR=$PWD/4711.1.all.q benchfs run --mount "+mount+" -- true")
-		if strings.Contains(out, "removing $TMPDIR") != want {
-			t.Errorf("--mount %s: want a warning: %t\n%s", mount, want, out)
-		}
+	const run = " TMPDIR=$PWD/4711.1.all.q benchfs run --mount "
+	if out := j.run(1, "env JOB_ID=4711"+run+"4711.1.all.q/fs -- true"); !strings.Contains(out, "removing $TMPDIR") {
+		t.Errorf("the job does not give its reason:\n%s", out)
 	}
+	j.run(0, "env JOB_ID=4711"+run+"fs -- true")
+	j.run(0, "env JOB_ID=471"+run+"4711.1.all.q/fs -- true") // the directory is not this job's
 }
 
 func TestRunNamesUnfinishedFile(t *testing.T) {

@@ -6,10 +6,8 @@ import (
 	"fmt"
 	"io/fs"
 	"log"
-	"os"
 	"path"
 	"slices"
-	"strings"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/hint"
@@ -25,10 +23,6 @@ func (j *Job) printPaths(logger *log.Logger) {
 		return
 	}
 	logger.Printf("mounted at %s ($BENCHFS_MOUNT)", j.Mount)
-	if isInJobTempDir(j.Mount, os.Getenv) {
-		logger.Print("warning: if this job is killed, its dead mount can keep the scheduler from removing $TMPDIR; " +
-			"choose a mount point elsewhere, such as --mount /tmp/$USER-fs")
-	}
 	describe := func(spec stage.Spec, relation string) {
 		logger.Printf("  %s %s %s", path.Join(j.Mount, spec.Path), relation, spec.External)
 	}
@@ -45,18 +39,6 @@ func (j *Job) printPaths(logger *log.Logger) {
 			describe(spec, "will be copied to")
 		}
 	}
-}
-
-// isInJobTempDir reports whether name lies in a $TMPDIR that Grid Engine, PBS, LSF or Slurm has made for this job. The
-// scheduler may kill all processes at once, and none would be left to unmount.
-func isInJobTempDir(name string, getenv func(string) string) bool {
-	dir := path.Clean(getenv("TMPDIR"))
-	for _, variable := range []string{"JOB_ID", "PBS_JOBID", "LSB_JOBID", "SLURM_JOB_ID"} {
-		if id := getenv(variable); id != "" && strings.Contains(dir, id) {
-			return strings.HasPrefix(name, dir+"/")
-		}
-	}
-	return false
 }
 
 // printAbsentOutputs names the paths of --stage-out that the command has to create. The job does not create them: a

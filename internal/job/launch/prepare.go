@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -34,6 +35,11 @@ func (j *Job) checkArguments(ctx context.Context, dirs ...string) error {
 		// would thus bypass BenchFS, and its output would not be staged out.
 		return fmt.Errorf("the working directory would stay beneath the mount at %s; start the job elsewhere, "+
 			"and let its command change to $BENCHFS_MOUNT", j.Mount)
+	}
+	if dir := findJobTempDir(os.Getenv); j.Mount != "" && isInside(dir, j.Mount) {
+		// The scheduler may kill all processes at once, and none would be left to unmount.
+		return fmt.Errorf("if the job were killed, its dead mount at %s would keep the scheduler from removing "+
+			"$TMPDIR; choose a mount point elsewhere, such as --mount /tmp/$USER-fs", j.Mount)
 	}
 
 	// First come the checks that only look at local paths. A destination inside the mount or the scratch directory
@@ -266,4 +272,17 @@ func (j *Job) findNestedResults(in stage.Spec) (dirs []string) {
 		}
 	}
 	return dirs
+}
+
+// findJobTempDir returns $TMPDIR if Grid Engine, PBS, LSF or Slurm has made it for this job, and otherwise "". The path
+// of such a directory has the job's ID, and not merely as a part of a longer number.
+func findJobTempDir(getenv func(string) string) string {
+	dir := getenv("TMPDIR")
+	for _, variable := range []string{"JOB_ID", "PBS_JOBID", "LSB_JOBID", "SLURM_JOB_ID"} {
+		id := getenv(variable)
+		if found, _ := regexp.MatchString(`\D`+regexp.QuoteMeta(id)+`(\D|$)`, dir); found && id != "" {
+			return dir
+		}
+	}
+	return ""
 }
