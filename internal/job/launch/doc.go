@@ -44,8 +44,8 @@
 //     keep what they replace. No state from after the death or removal of a mount is published.
 //   - From the start of the command until the coordinator says otherwise, an agent does not remove data that is to be
 //     staged out. In doubt it keeps the data for 'run --salvage'.
-//   - Termination signals do not end a job's agent, daemon or mount. The latter two end when their liveness pipe, a
-//     pipe, is closed, so they do not outlive the agent.
+//   - Termination signals do not end a job's agent, daemon or mount. The latter two end when a pipe from the agent
+//     is closed, so they do not outlive the agent.
 //   - A job's processes never write to the directory underneath the mount, where their output would be lost unnoticed.
 //     A dead mount stays in place until they have been killed.
 //   - An agent serves one coordinator at a time, and a replacement needs a majority of the agents.

@@ -142,7 +142,7 @@ func (l *lifecycle) end(i incidents) int {
 	// Another run would only take the destination back from the newer job. So the command must not ask for one either.
 	case i.lostDestination && l.exitCode == process.ExitInterrupted:
 		return 1
-	case i.lostDestination:
+	case i.lostDestination: // keeps the cases below from asking for another run
 	// The command's status cannot be trusted: it may have failed because of the loss, or have missed it.
 	case i.lostNode && l.hasCommand:
 		return process.ExitInterrupted
@@ -150,7 +150,7 @@ func (l *lifecycle) end(i incidents) int {
 	// own signal follows, and tells it from a command that has that status for reasons of its own.
 	case l.exitCode == process.ExitTerminated && (i.evicted || l.stoppedBy == byEviction):
 		return process.ExitInterrupted
-	case !l.isCutShort || !l.hasCommand:
+	case !l.isCutShort || !l.hasCommand: // a stop that came after the command's end has interrupted nothing
 	case l.stoppedBy == byEviction:
 		return process.ExitInterrupted
 	// A program that saves its state on SIGTERM often exits with 0, but has not finished its work.
