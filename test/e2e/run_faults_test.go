@@ -74,6 +74,25 @@ func TestRunAwaitsBackgroundWriter(t *testing.T) {
 	j.expect("out/b", "late")
 }
 
+// The command has succeeded, but its worker has not finished. A scheduler's signal may reach that worker first.
+func TestRunStoppedWhileAwaitingWriterIsInterrupted(t *testing.T) {
+	NeedMount(t)
+	for name, worker := range map[string]string{
+		"worker is abandoned": "sleep 600",
+		"worker dies":         "until grep -q terminating log; do sleep 0.1; done",
+	} {
+		t.Run(name, func(t *testing.T) {
+			j := newLocalJob(t)
+			j.start(`benchfs run --mount fs --stage-out out --linger 1m --grace 1s -- sh -c '
+				echo early >fs/a; (` + worker + `) &'`)
+			j.awaitOutput("waiting up to")
+			j.signal("benchfs\x00run", syscall.SIGTERM)
+			j.wait(75)
+			j.expect("out/a", "early")
+		})
+	}
+}
+
 // Setting a process title overwrites the environment. Neither process has used the mount when the command exits.
 func TestRunAwaitsAndKillsItsDescendants(t *testing.T) {
 	NeedMount(t)

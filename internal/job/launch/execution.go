@@ -84,8 +84,8 @@ func (e *execution) run(signals <-chan os.Signal) (status int, _ error) {
 	// The background work ends after this wait, so that the drain keeps saving what the leftovers write.
 	s := newFinalizer(g, j.StageOut)
 	s.listLeftovers = listLeftovers
-	s.awaitWriters(waiting, patience)
-	e.update((*lifecycle).beginSaving)
+	hasWaited := s.awaitWriters(waiting, patience)
+	e.update(func(l *lifecycle) { l.beginSaving(hasWaited) })
 	e.background.finish(finishing, &record)
 
 	happened, finishErr := e.finish(finishing, s, record)

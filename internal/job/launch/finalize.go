@@ -73,13 +73,13 @@ func (s *finalizer) isOutOfTime() bool {
 
 // awaitWriters waits until no node has a task or an open result. It gives up when timeout has passed, ctx is
 // canceled or isOutOfTime holds, but not before minWriterWait. It tests those only between inspections, each of
-// which can take up to requestTimeout.
-func (s *finalizer) awaitWriters(ctx context.Context, timeout time.Duration) {
+// which can take up to requestTimeout. It reports whether a node was still busy after minWriterWait.
+func (s *finalizer) awaitWriters(ctx context.Context, timeout time.Duration) (hasWaited bool) {
 	defer s.printLastMessages()
 
 	// Most jobs leave nothing or are done in a moment, so the polls start fast and slow down.
 	var waited time.Duration
-	for announced := false; ; time.Sleep(min(process.ExitPollInterval+waited, maxInspectInterval)) {
+	for ; ; time.Sleep(min(process.ExitPollInterval+waited, maxInspectInterval)) {
 		// The time is taken first, so that the inspection on which we give up has begun after minWriterWait.
 		waited = time.Since(s.start)
 
@@ -93,19 +93,19 @@ func (s *finalizer) awaitWriters(ctx context.Context, timeout time.Duration) {
 		}
 		busy := s.listBusy()
 		if len(busy) == 0 {
-			return
+			return hasWaited
 		}
 
 		// The kernel reports a close to the mount only after the call has returned. So even with no time left, a
 		// short wait is needed to keep the command's last files from counting as open.
 		expired := waited > timeout || ctx.Err() != nil || s.isOutOfTime()
 		if expired && waited > minWriterWait {
-			return
+			return true
 		}
 
 		// For the same reason the message is held back, or jobs that have left nothing would print it.
-		if waited > minWriterWait && !announced {
-			announced = true
+		if waited > minWriterWait && !hasWaited {
+			hasWaited = true
 			s.g.log.Printf("waiting up to %v for %s", timeout.Round(time.Second), abbreviate(busy))
 		}
 	}

@@ -57,7 +57,8 @@ type lifecycle struct {
 
 	phase      phase
 	stoppedBy  stopReason
-	isCutShort bool // it was stopped while the command ran
+	isCutShort bool // it was stopped, and the command or the processes that it has left may not have finished
+	hasWaited  bool // for such processes
 	interrupts int  // since the command has exited
 	exitCode   int  // of the command
 }
@@ -79,7 +80,10 @@ func (l *lifecycle) stop(reason stopReason) actions {
 		return 0
 	}
 	l.stoppedBy = reason
-	l.isCutShort = l.phase == running
+
+	// A scheduler that signals all processes may reach those that the command has left first. Their death then ends the
+	// wait, and cannot be told from the end of their work.
+	l.isCutShort = l.phase != saving || l.hasWaited
 
 	// The command's exit code is not awaited, since many programs exit with 0 on SIGTERM, even in the middle of a save.
 	return beginGrace | keepReplaced
@@ -111,8 +115,11 @@ func (l *lifecycle) interrupt() actions {
 	return abort
 }
 
-// beginSaving ends the wait for writers.
-func (l *lifecycle) beginSaving() { l.advance(awaitingWriters, saving) }
+// beginSaving ends the wait for writers. hasWaited says that some have outlasted the command by more than a moment.
+func (l *lifecycle) beginSaving(hasWaited bool) {
+	l.advance(awaitingWriters, saving)
+	l.hasWaited = hasWaited
+}
 
 // isInterrupted reports whether the job was stopped for another reason than a failure of its own command.
 func (l *lifecycle) isInterrupted() bool { return l.stoppedBy == bySignal || l.stoppedBy == byEviction }
@@ -150,7 +157,7 @@ func (l *lifecycle) end(i incidents) int {
 	// own signal follows, and tells it from a command that has that status for reasons of its own.
 	case l.exitCode == process.ExitTerminated && (i.evicted || l.stoppedBy == byEviction):
 		return process.ExitInterrupted
-	case !l.isCutShort || !l.hasCommand: // a stop that came after the command's end has interrupted nothing
+	case !l.isCutShort || !l.hasCommand: // a stop that came after the end of the work has interrupted nothing
 	case l.stoppedBy == byEviction:
 		return process.ExitInterrupted
 	// A program that saves its state on SIGTERM often exits with 0, but has not finished its work.

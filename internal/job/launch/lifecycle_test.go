@@ -41,7 +41,7 @@ func TestExitStatus(t *testing.T) {
 				l.stop(tt.during)
 			}
 			l.endCommand(tt.code, 0)
-			l.beginSaving()
+			l.beginSaving(false)
 			if tt.after != notStopped {
 				l.stop(tt.after)
 			}
@@ -84,16 +84,18 @@ func TestLifecycleUnderAnyEvents(t *testing.T) {
 		} else {
 			disturb(bySignal, byEviction, byFailedCommand)
 		}
-		wasStopped := stops > 0
 		a, _ := l.endCommand(code, 0)
 		perform(a)
-		if keeps := done&keepReplaced != 0; keeps != (wasStopped || code != 0) {
+		if keeps := done&keepReplaced != 0; keeps != (stops > 0 || code != 0) {
 			t.Fatalf("keeps old versions: %t", keeps)
 		}
 
 		disturb(bySignal, byEviction)
-		l.beginSaving()
+		wasStopped := stops > 0
+		hasWaited := rapid.Bool().Draw(t, "has waited")
+		l.beginSaving(hasWaited)
 		disturb(bySignal, byEviction)
+		wasStopped = wasStopped || hasWaited && stops > 0
 		if (done&abort != 0) != (interrupts > 1) || (done&beginGrace != 0) != (stops > 0) {
 			t.Fatalf("actions %b after %d interrupts and %d stops", done, interrupts, stops)
 		}
