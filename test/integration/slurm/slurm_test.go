@@ -7,6 +7,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/benchfs/benchfs/test/support/s3server"
 )
@@ -90,6 +91,10 @@ func testRequeue(u *user) {
 	u.expectResults()
 	u.run("scontrol requeue " + id)
 	await(u.t, "the requeue", func() bool { return u.run("squeue -h -o %t -j "+id) == "PD" })
+
+	// Slurm delays a requeued job by two minutes, which this skips. But a launch can fail without any output in the
+	// second in which the previous run has ended, since the nodes revoke credentials by whole seconds.
+	time.Sleep(time.Second)
 	u.run("scontrol update StartTime=now JobId=" + id)
 	u.awaitJob(id, "JobState=COMPLETED", "Restarts=1")
 	for i := range numNodes {
