@@ -674,7 +674,7 @@ func (h *Handle) sync(ctx context.Context) error {
 		return h.sessions.FlushOps(ctx, h.attr.Ino)
 	}
 
-	h.sessions.locks.RecordSync(h.attr.Ino)
+	h.sessions.locks.RecordSync(h.binding.Load().s.Session, h.attr.Ino)
 
 	// fsync covers what any client had written before the open, so it must know how far that reaches.
 	if h.lacksSize.Load() {

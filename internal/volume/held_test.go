@@ -127,6 +127,51 @@ func TestUnlockCompletesTransaction(t *testing.T) {
 	}
 }
 
+// The mount is cut off with the removal of the journal in its queue. The next holder of the lock will roll the
+// transaction back, so the call that ends the transaction must fail. No other mount has taken the lock.
+func TestUnlockReportsLostTransaction(t *testing.T) {
+	downgrade := wholeFileLock
+	downgrade.Type = command.ReadLock
+	for name, tt := range map[string]struct {
+		end        command.Lock
+		isDuring   bool  // the session expires during that call, and not before it
+		wantOthers error // of another mount's read lock afterwards
+	}{
+		"unlock":               {end: wholeFileUnlock},
+		"unlock during outage": {end: wholeFileUnlock, isDuring: true},
+		"downgrade":            {end: downgrade, wantOthers: syscall.EAGAIN},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withHeldRoot(t, func(t *testing.T, c *simulate.Cluster, a, b *mount) {
+				db := a.queueFile("db", "data")
+				must(t, db.Lock(t.Context(), wholeFileLock))
+				journal := a.queueFile("journal", "old data")
+				must(t, errors.Join(journal.Sync(t.Context()), db.Sync(t.Context()), journal.Close()))
+
+				c.Net.Isolate(a.name)
+				must(t, a.mutate(&command.Unlink{At: at("journal")}))
+				const outage = timing.SessionTimeout + 5*time.Second
+				time.AfterFunc(outage, c.Net.Heal)
+				if !tt.isDuring {
+					time.Sleep(2 * outage)
+				}
+
+				if err := db.Lock(t.Context(), tt.end); !errors.Is(err, syscall.EIO) {
+					t.Errorf("the end of the transaction = %v, want EIO", err)
+				}
+				b.stat(at("journal"))
+				theirs := create(t, b.Volume, "db")
+				if err := theirs.Lock(t.Context(), downgrade); err != tt.wantOthers {
+					t.Errorf("another mount's read lock = %v, want %v", err, tt.wantOthers)
+				}
+
+				// The loss is reported once, so that the program can continue.
+				must(t, errors.Join(theirs.Lock(t.Context(), wholeFileUnlock), db.Lock(t.Context(), wholeFileUnlock)))
+			})
+		})
+	}
+}
+
 // A lock evicts the file's pages unless its version is known, and is the same as at the last lock.
 func TestQueuedFileHasVersion(t *testing.T) {
 	withHeldRoot(t, func(t *testing.T, _ *simulate.Cluster, a, b *mount) {

@@ -17,6 +17,8 @@ import (
 // and the caller may continue with [Handle.WaitLock] or [Handle.ConfirmRefusal]. If the session expires, the next one
 // reclaims the lock unless a conflicting one has been granted meanwhile; see [locks.WithCaller] for the consequences.
 //
+// An unlock that returns EIO has released the lock, and reports a lost change; see [locks.Table.RecordSync].
+//
 // After a context error or ErrUnavailable the request still completes in the background. If that
 // gives the owner its only lock on the file, the lock is released again.
 func (h *Handle) Lock(ctx context.Context, l command.Lock) error {

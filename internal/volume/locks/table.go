@@ -1,7 +1,9 @@
 package locks
 
 import (
+	"cmp"
 	"context"
+	"fmt"
 	"math"
 	"slices"
 	"sync"
@@ -86,8 +88,17 @@ type lockOwner struct {
 	lost     bool     // the held ranges could not be reclaimed
 
 	queued session.Pending // its latest queued lock; see tryQueue
-	synced bool            // the file has had an fsync since the owner's last unlock or downgrade; see RecordSync
+
+	transaction *transaction // nil unless the file has had an fsync since the owner's last unlock or downgrade
 }
+
+// transaction is the time from an fsync under a lock to the next unlock or downgrade; see [Table.RecordSync].
+type transaction struct {
+	session *session.Session // in which it has begun
+	lostOps uint64           // the value of session.Env.LostOps at that time
+}
+
+var errTransactionLost = fmt.Errorf("%w: a metadata change was lost while the file was locked", syscall.EIO)
 
 type lockRange struct {
 	start, end int64 // inclusive
@@ -98,7 +109,8 @@ type lockRequest struct {
 	command.Lock
 	abandoned bool // the caller has returned an error; guarded by Table.mu
 	done      chan struct{}
-	err       error // valid once done is closed
+	err       error // why the request has had no effect; valid once done is closed
+	commitErr error // of the transaction that an unlock has ended; likewise
 }
 
 // record applies l to the held ranges.
@@ -174,16 +186,24 @@ func (t *Table) submitLocked(h File, l command.Lock) *lockRequest {
 		// through the file's own handles, and must not keep the lock held.
 		t.mu.Lock()
 		releases := l.Type != command.WriteLock && len(o.held) > 0
-		endsTransaction := releases && o.synced
-		if endsTransaction {
-			o.synced = false
+		var ended *transaction
+		if releases {
+			ended = o.transaction
+			o.transaction = nil
 		}
 		t.mu.Unlock()
 		if releases {
 			_ = t.flush(t.env.Tasks.Ctx)
 		}
-		if endsTransaction {
-			t.commitQueue()
+		if ended != nil {
+			r.commitErr = t.commit(ended)
+		}
+
+		// An unlock takes effect despite that error, since its caller may be closing the file. A downgrade must not: a
+		// program that gets an error from it assumes that it still has the write lock.
+		if r.commitErr != nil && l.Type != command.Unlock {
+			t.refuse(o, r, r.commitErr)
+			return
 		}
 		t.apply(h, o, r)
 	}
@@ -195,20 +215,46 @@ func (t *Table) submitLocked(h File, l command.Lock) *lockRequest {
 	return r
 }
 
-// RecordSync makes the next unlock or downgrade by each current owner of ino commit the queued operations.
+// RecordSync makes the next unlock or downgrade by each current owner of ino commit the queued operations. That call
+// returns EIO if an operation has been lost in between.
 //
 // A program that syncs a file under its lock is running a transaction, and may complete that with a metadata operation.
-// SQLite does so by removing its journal, without another fsync. If a killed mount lost that removal, the next holder
+// SQLite does so by removing its journal, without another fsync. If that removal were lost unnoticed, the next holder
 // of the lock would roll back a transaction that has been reported as committed.
-func (t *Table) RecordSync(ino posix.Ino) {
-	t.forOwners(ino, func(_ ownerID, o *lockOwner) { o.synced = true })
+func (t *Table) RecordSync(s *session.Session, ino posix.Ino) {
+	t.forOwners(ino, func(_ ownerID, o *lockOwner) {
+		if o.transaction == nil {
+			o.transaction = &transaction{session: s, lostOps: t.env.LostOps.Load()}
+		}
+	})
 }
 
-// commitQueue waits until the queued operations are committed or lost. The queue itself reports a loss.
-func (t *Table) commitQueue() {
-	if s, err := t.awaitSession(); err == nil {
-		_ = s.Queue.FlushOps(s.Ctx, 0, route.Forever)
+// commit waits until the queued operations are committed or lost. It returns EIO if any has been lost since tx began,
+// because it cannot know which of them belong to tx.
+func (t *Table) commit(tx *transaction) error {
+	current, err := t.awaitSession()
+	if err != nil {
+		return err
 	}
+
+	// A new session can open before the queue of the expired one has counted its losses.
+	for _, s := range slices.Compact([]*session.Session{tx.session, current}) {
+		if err := s.Queue.IgnoreEnd(s.Queue.FlushOps(t.env.Tasks.Ctx, 0, route.Forever)); err != nil {
+			return err
+		}
+	}
+	if t.env.LostOps.Load() != tx.lostOps {
+		return errTransactionLost
+	}
+	return nil
+}
+
+// refuse completes r without applying it.
+func (t *Table) refuse(o *lockOwner, r *lockRequest, err error) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	r.err = err
+	t.completeLocked(o, r)
 }
 
 // trySend applies r in the current session and reports whether that has completed it. Lock commands
@@ -320,7 +366,7 @@ func (t *Table) await(ctx context.Context, r *lockRequest) (err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if periodic.IsClosed(r.done) {
-		return r.err
+		return cmp.Or(r.err, r.commitErr)
 	}
 	r.abandoned = true
 	return err

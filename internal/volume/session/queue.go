@@ -57,7 +57,6 @@ type Queue struct {
 	urgent     chan struct{} // cuts the batching delay short
 	stopped    chan struct{} // closed when run has returned
 	leakedInos atomic.Bool   // a create has failed, so a number without an inode may have chunks
-	failedOps  atomic.Uint64 // acknowledged operations that have failed so far
 
 	mu      sync.Mutex            // guards the fields below; taken before the locks of the writers and of the cache
 	open    *batch                // accepts additions; may be nil
@@ -372,11 +371,11 @@ func (q *Queue) FlushOps(ctx context.Context, ino posix.Ino, timeout time.Durati
 // flushForRemoval is like FlushOps for all operations, before a synchronous unlink or rename. It returns EIO if one of
 // them fails. After 'cp a b', the removal of a would otherwise take the only copy; see also nextOps.
 func (q *Queue) flushForRemoval(ctx context.Context, timeout time.Duration) error {
-	before := q.failedOps.Load()
+	before := q.env.LostOps.Load()
 	if err := q.FlushOps(ctx, 0, timeout); err != nil {
 		return err
 	}
-	if q.failedOps.Load() != before {
+	if q.env.LostOps.Load() != before {
 		return fmt.Errorf("%w: %w", syscall.EIO, errEarlierOpFailed)
 	}
 	return nil
@@ -608,7 +607,6 @@ func (q *Queue) sendOps(b *batch, reports []command.WriteReport) (reportedAt uin
 		// The loss is recorded for fsync, and in errs for Pending.Wait. Only the handle of a new file calls that,
 		// hence the text. EIO is wrapped first because the first errno counts, and the cause, such as EEXIST, would
 		// make no sense as the result of a read or write.
-		q.failedOps.Add(1)
 		q.recordLostOps(b, first, first+1, err)
 		b.errs[first] = fmt.Errorf("%w: async create failed: %w", syscall.EIO, err)
 
@@ -683,6 +681,9 @@ func (q *Queue) recordLostOps(b *batch, first, end int, cause error) {
 		// that.
 		if l, ok := ops[i].Cmd.(*command.Lock); ok && l.Type != command.Unlock {
 			lost = []command.At{{Dir: l.Ino}}
+		}
+		if len(lost) > 0 {
+			q.env.LostOps.Add(1)
 		}
 		for _, at := range lost {
 			q.env.Losses.Record(at, losses.Metadata, cause)

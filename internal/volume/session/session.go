@@ -45,6 +45,7 @@ type Env struct {
 	StrictAtime atomic.Bool                 // every read updates the access time
 	Invalidate  atomic.Pointer[Invalidator] // nil unless it is a mount
 	Revocations atomic.Uint64               // of cached metadata, received so far
+	LostOps     atomic.Uint64               // acknowledged operations that the queues of all sessions have lost
 	SyncErrors  SyncErrors
 }
 

@@ -472,7 +472,7 @@ var mutants = []mutant{
 	},
 	{
 		"a deposed head continues its successor's versions", "node/replication/target.go",
-		"t.recheckEpoch(at, e); err", "error(nil); err",
+		"t.recheckEpoch(at, e); err != nil {\n\t\treturn false", "error(nil); err != nil {\n\t\treturn false",
 		"./node/replication", "TestDeposedHeadAssignsNoVersion",
 	},
 	{
@@ -616,6 +616,11 @@ var mutants = []mutant{
 		"a reader trusts a size from before a truncation", "internal/volume/chunkio/read.go",
 		"got.generation > f.Generation", "false",
 		"./test/campaigns/chaos", "TestStaleSizeHidesUnfinishedAppend",
+	},
+	{
+		"an unlock hides the loss of its transaction", "internal/volume/locks/table.go",
+		"if t.env.LostOps.Load() != tx.lostOps {", "if false {",
+		"./internal/volume", "TestUnlockReportsLostTransaction",
 	},
 	{
 		"a lost lock stops all users of a mount", "internal/volume/locks/lost.go",
