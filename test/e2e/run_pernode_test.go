@@ -346,6 +346,34 @@ func TestRunPerNodeReplacement(t *testing.T) {
 	}
 }
 
+// A suspended host is replaced, and wakes up during the next run. It must leave, and say why, without ending that run.
+func TestRunPerNodeReplacedInstanceReturns(t *testing.T) {
+	tier.Require(t, tier.Long)
+	hosts.Require(t)
+	t.Parallel()
+	const lost, spareHost = 2, 3
+	s, err := hosts.Open(hosts.Config{Hosts: spareHost + 1, Bin: Build(t), DiskBytes: 4 << 30})
+	mustSucceed(t, err)
+	t.Cleanup(func() { mustSucceed(t, s.Close()) })
+	j := newPerNodeJobOn(t, s)
+
+	const line = byDirectory + `--max-restarts 1 --outage-timeout 1h --drain out:/ -- sh -ec '
+		if [ -e $BENCHFS_MOUNT/$NODE_RANK ]; then echo resumed; until [ -e end ]; do sleep 0.05; done; exit; fi
+		echo saved >$BENCHFS_MOUNT/$NODE_RANK; benchfs drain wait; echo started; sleep 600'`
+	j.awaitOutput("started", j.startAll(line)...)
+	j.Hosts[lost].Signal(hosts.Any, syscall.SIGSTOP)
+	next := []int{0, 1, j.start(spareHost, lost, line)}
+	j.awaitOutput("resumed", next...)
+
+	j.Hosts[lost].Signal(hosts.Any, syscall.SIGCONT)
+	j.expectExit(1, "has ended the job while this instance did not answer", lost)
+	j.awaitOutput("unless one has replaced the other", lost)
+
+	mustSucceed(t, hosts.WriteFile(j.Home+"/end", ""))
+	j.expectExit(0, "", next...)
+	j.expectSaved(0, 1, 2)
+}
+
 // Two of three hosts vanish and are replaced. Rank 0 must not wait for a leader at each step of its end.
 func TestRunPerNodeQuorumReplaced(t *testing.T) {
 	tier.Require(t, tier.Long)
