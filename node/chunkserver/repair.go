@@ -58,7 +58,7 @@ func (s *Server) repairLoop(ctx context.Context, t *target) error {
 	}
 }
 
-// leaveLoop lets replaced members leave t's chains, until ctx is canceled. It is not part of repairLoop, because a
+// leaveLoop drops the leaving members of t's chains, until ctx is canceled. It is not part of repairLoop, because a
 // resync can take hours. A member that is leaving because it is full would refuse writes for that long.
 func (s *Server) leaveLoop(ctx context.Context, t *target) error {
 	for ctx.Err() == nil {

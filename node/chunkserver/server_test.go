@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/benchfs/benchfs/chunkstore/shortcircuit"
 	"github.com/benchfs/benchfs/internal/base/vfs"
 	"github.com/benchfs/benchfs/internal/base/vfs/faultfs"
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
@@ -169,6 +170,27 @@ func TestOnlyDiskErrorsFailTheTarget(t *testing.T) {
 			f.wantEqual(f.storage.Fault() != "", errno == syscall.EIO)
 		})
 	}
+}
+
+// The other replicas accept writes as soon as the leader knows of the fault, although this node keeps its lease.
+func TestFailedTargetEndsShortCircuitReads(t *testing.T) {
+	withServer(t, func(f *fixture) {
+		shared, err := shortcircuit.NewSharedState()
+		f.want(err, nil)
+		f.storage.shared = shared
+		at := chunkAt(5, 0)
+		f.write(at, 0, fullSector)
+		request := &wire.ChunkRange{ChunkAddr: at, Len: sector}
+		location, err := f.locateChunk(f.Context(), request)
+		f.want(err, nil)
+		f.wantEqual(shared.Stamp(at.Chunk).Count, location.Count)
+
+		f.storage.targets[0].fail(syscall.EIO)
+		if shared.Stamp(at.Chunk).Count == location.Count {
+			f.Error("a location from before the fault is still valid")
+		}
+		f.wantClass(errOf(f.locateChunk(f.Context(), request)), wire.Transient)
+	})
 }
 
 func TestShortageOfResourcesDoesNotFailTheTarget(t *testing.T) {

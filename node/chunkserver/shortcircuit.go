@@ -36,6 +36,15 @@ func (s *Storage) openSharedState() {
 	s.shared = shared
 }
 
+// invalidateLocations invalidates all chunk locations that local clients have cached. It must follow the fault of a
+// target. The leader fails that target over at once, and the node keeps its lease, so nothing else would stop those
+// clients from reading chunks that the new chains have overwritten.
+func (s *Storage) invalidateLocations() {
+	if s.shared != nil {
+		s.shared.InvalidateAll()
+	}
+}
+
 // invalidateChunk invalidates the locations of a chunk that local clients have cached.
 func (s *Storage) invalidateChunk(id chunkmeta.ID) {
 	if s.shared != nil {
@@ -123,6 +132,12 @@ func (s *Server) locateChunk(ctx context.Context, r *wire.ChunkRange) (*wire.Loc
 		// The stamp precedes the lookup. A write in between then makes the location stale; in the other order, old
 		// sectors would get a valid stamp.
 		stamp := s.storage.shared.Stamp(r.Chunk)
+
+		// A fault from now on invalidates the stamp. One since the check of the lease has not, and must be caught here.
+		if fault := t.findFault(); fault != "" {
+			return wire.Busy("%s", t.describeFault(fault))
+		}
+
 		reply.Key = stamp.Key
 		reply.Count = stamp.Count
 		l, err := t.disk.Locate(r.Chunk, r.Off, r.Len)

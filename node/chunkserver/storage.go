@@ -69,7 +69,7 @@ func OpenStorage(cfg StorageConfig) *Storage {
 		if !filepath.IsAbs(path) {
 			path = filepath.Join(cfg.DataDir, path)
 		}
-		t := &target{path: path, log: cfg.Log.With(zap.String("dir", path))}
+		t := &target{path: path, log: cfg.Log.With(zap.String("dir", path)), invalidateLocations: s.invalidateLocations}
 		t.scrubber.wake = make(chan struct{}, 1)
 		t.scrubber.reload = make(chan struct{}, 1)
 		s.targets = append(s.targets, t)

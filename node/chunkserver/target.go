@@ -30,6 +30,7 @@ type target struct {
 	path                string
 	instance            uint64 // random ID from the marker
 	log                 *zap.Logger
+	invalidateLocations func()                       // see [Storage.invalidateLocations]
 	fault               atomic.Pointer[string]       // why the target is offline; set until restart
 	hung                atomic.Bool                  // offline until the disk responds; see watchdog
 	space               atomic.Pointer[extent.Space] // as of refreshSpace
@@ -76,6 +77,7 @@ func (t *target) findID(m *placement.Map, node placement.NodeID) (placement.Targ
 func (t *target) fail(err error) {
 	text := err.Error()
 	if t.fault.CompareAndSwap(nil, &text) {
+		t.invalidateLocations()
 		t.log.Error("target failed; offline until the node restarts", zap.Error(err))
 	}
 }

@@ -104,9 +104,7 @@ func (w *watchdog) check(timeout time.Duration) {
 		// New calls are refused first. Then local readers lose their locations, and the callers of stuck handlers
 		// get a response, since a system call cannot be canceled.
 		t.hung.Store(true)
-		if shared := w.s.storage.shared; shared != nil {
-			shared.InvalidateAll()
-		}
+		t.invalidateLocations()
 		t.calls.Abandon(t.hungError())
 		t.log.Error("disk is hung; target is offline until it responds again", zap.Duration("timeout", timeout))
 	case wasHung && busy:

@@ -404,6 +404,11 @@ var mutants = []mutant{
 		"./node/replication", "TestMemberLeavesOnceItHasTheMap",
 	},
 	{
+		"local clients keep reading a failed target", "node/chunkserver/target.go",
+		"t.invalidateLocations()", "",
+		"./node/chunkserver", "TestFailedTargetEndsShortCircuitReads",
+	},
+	{
 		"a node is removed while it has a lease", "node/cluster/detector.go",
 		"if time.Since(h.last) < timing.MinDownAfter {", "if false {",
 		"./node/cluster", "TestRemovalOutwaitsLease",
