@@ -130,9 +130,10 @@ func (d *failureDetector) revokeLease(m *placement.Map, node placement.NodeID, i
 			return
 		}
 
-		// The hold outlasts the client's next retry, and ends by itself if the client gives up.
+		// The removal may be committed long after its request has failed. Unless restoreLease ends the hold, the hold
+		// therefore lasts until the node has been failed over, so that it gets no new lease for its old chains.
 		h.setFault(beingRemoved, d.downAfter())
-		if end := time.Now().Add(timing.MinDownAfter); end.After(h.holdUntil) {
+		if end := time.Now().Add(d.downAfter()); end.After(h.holdUntil) {
 			h.holdUntil = end
 		}
 		if time.Since(h.last) < timing.MinDownAfter {

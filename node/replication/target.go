@@ -11,7 +11,7 @@
 //     so that a failover does not take back what a reader has seen.
 //   - A request's ID is stored with its data, so a retry is applied once, on whichever head it arrives.
 //   - A request from before the chain's last change is rejected, and a replicated read needs the node's lease.
-//   - A replaced member receives all mutations until its lease has ended, or it has a map in which it does not serve.
+//   - A leaving member receives all mutations until its lease has ended, or it has a map in which it does not serve.
 //
 // Package node/chunkserver has one [Target] per storage directory, passes chunk RPCs to it and
 // drives its background work. A Target calls its local [chunkstore.Store] and, over RPC, the other
@@ -25,7 +25,7 @@
 //	repair.go    repairReplica sends a full copy to any member with the wrong version
 //	commit.go    commit marks the chunk clean and notifies the members
 //
-// Recovery is in reconcile.go (interrupted mutations), resync.go (new and returning members), leave.go (replaced
+// Recovery is in reconcile.go (interrupted mutations), resync.go (new and returning members), leave.go (leaving
 // members) and scrub.go (corruption). Resync (compare.go) and the removal of strays (strays.go) work from an index by
 // placement group (catalog.go). DESIGN.md describes the protocol and its safety argument.
 package replication
@@ -465,8 +465,8 @@ func (t *Target) replicateLocked(ctx context.Context, at *wire.ChunkAddr, chain 
 }
 
 func (t *Target) replicateOnce(ctx context.Context, at *wire.ChunkAddr, chain placement.Chain, mut *mutation) error {
-	// The first write of a pipeline has reconciled the chunk. For the following ones, it is dirty only because of
-	// the writes in progress.
+	// The first write of a pipeline has checked the epoch and reconciled the chunk, which has been locked ever since.
+	// For the following writes, the chunk is dirty only because of the writes in progress.
 	if !mut.pipelined.isFollower() {
 		if err := mut.ignoreFull(t.reconcileIfDirtyLocked(ctx, at, chain)); err != nil {
 			return err

@@ -248,7 +248,7 @@ func (g *Chain) pruneMembers() {
 	}
 
 	// An online member has a lease, and serves reads until it gets this map. If it were dropped here, it would miss
-	// writes meanwhile. As a syncing member it still receives them, and must get the map before it accepts one.
+	// writes meanwhile. As a syncing member it still receives them, and must get the map before it accepts a write.
 	leaving, _ := partitionTargets(g.Serving, isStray)
 	g.Syncing = slices.Concat(g.Syncing, leaving)
 	g.Serving = g.Goal
