@@ -83,7 +83,7 @@ func TestRunStoppedWhileAwaitingWriterIsInterrupted(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			j := newLocalJob(t)
-			j.start(`benchfs run --mount fs --stage-out out --linger 1m --grace 1s -- sh -c '
+			j.start(`benchfs run --mount fs --stage-out out --linger 1m --grace 1s -- sh -ec '
 				echo early >fs/a; (` + worker + `) &'`)
 			j.awaitOutput("waiting up to")
 			j.signal("benchfs\x00run", syscall.SIGTERM)

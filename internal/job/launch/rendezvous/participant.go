@@ -73,7 +73,8 @@ func (a *participant) poll(contact context.Context, exchange exchangeFunc, seen 
 }
 
 // errRank0Lost names all causes, since an instance that has been cut off or suspended cannot tell them apart.
-var errRank0Lost = errors.New("rank 0 was killed, is unreachable, or has ended the job while this instance did not answer")
+var errRank0Lost = errors.New(
+	"rank 0 was killed, is unreachable, or has ended the job while this instance did not answer")
 
 // participate returns the job's outcome, once the command and the agents have ended. contact ends when rank 0 is gone.
 func (a *participant) participate(contact context.Context, exchange exchangeFunc) outcome {

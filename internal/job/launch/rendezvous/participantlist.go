@@ -187,8 +187,8 @@ func (r *participantList) check(a arrival) error {
 	case a.Count != own.Count || a.Rank < 0 || a.Rank >= own.Count:
 		return fmt.Errorf("%s expects %d nodes, but %s expects %d", a, a.Count, own, own.Count)
 	case r.seats[a.Rank] != nil:
-		return fmt.Errorf("rank %d has arrived twice, from %s and from %s; unless one has replaced the other, give each "+
-			"node its own rank, and each job its own --rendezvous",
+		return fmt.Errorf("rank %d has arrived twice, from %s and from %s; unless one has replaced the other, "+
+			"give each node its own rank, and each job its own --rendezvous",
 			a.Rank, r.seats[a.Rank].status.Arrival.Hostname, a.Hostname)
 	case a.HasCommand != own.HasCommand:
 		return fmt.Errorf("only one of %s and %s has a command", own, a)
