@@ -2,7 +2,6 @@ package fusefs
 
 import (
 	"slices"
-	"syscall"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
@@ -87,25 +86,50 @@ func (t *inodeTable) followMove(r kcache.Request, found names.Dentry, ino posix.
 	case isRetrying, t.mayContainLocked(n, found.Dir):
 		return false
 	default:
+		t.addFormerParentLocked(n, old.name.Dir)
 		rename(found)
 		n.move.Store(&dentryMove{to: found, lookup: t.conn.Begin(r.Thread())})
 		return true
 	}
 }
 
+// addFormerParentLocked notes that the kernel is about to try to move the dentry of n out of dir.
+//
+// We may never learn that the attempt has failed: if another host renames the directory again, the retry does not find
+// it. So the dentry may be in dir for as long as the kernel references dir, or until this mount renames n itself.
+func (t *inodeTable) addFormerParentLocked(n *inode, dir uint64) {
+	n.formerParents = slices.DeleteFunc(n.formerParents, func(id uint64) bool {
+		return id == dir || t.findLocked(id) == nil
+	})
+	n.formerParents = append(n.formerParents, dir)
+}
+
 // mayContainLocked reports whether the kernel may have dir below n, in which case a move there would fail with ELOOP.
+// It follows all the parents that each dentry may have.
 func (t *inodeTable) mayContainLocked(n *inode, dir uint64) bool {
-	for range syscall.PathMax { // outdated names can form a cycle
-		if dir == fuse.FUSE_ROOT_ID {
-			return false
+	visited := map[uint64]bool{fuse.FUSE_ROOT_ID: true} // outdated names can form a cycle
+	for pending := []uint64{dir}; len(pending) > 0; pending = pending[1:] {
+		id := pending[0]
+		if visited[id] {
+			continue
 		}
-		ancestor := t.findLocked(dir)
+		visited[id] = true
+
+		// Without exactly one name in a known directory, an ancestor could be anywhere.
+		ancestor := t.findLocked(id)
 		if ancestor == nil || ancestor == n || len(ancestor.bindings) != 1 {
-			break
+			return true
 		}
-		dir = ancestor.bindings[0].name.Dir
+		pending = append(pending, ancestor.bindings[0].name.Dir)
+
+		// The kernel keeps the parent of each dentry, so a directory that it has dropped is not one.
+		for _, parent := range ancestor.formerParents {
+			if t.findLocked(parent) != nil {
+				pending = append(pending, parent)
+			}
+		}
 	}
-	return true
+	return false
 }
 
 // confirmMove notes that a thread uses n, and reports whether that completes its attempt to move the dentry.

@@ -87,3 +87,37 @@ func TestConfirmedMoveKeepsItsNode(t *testing.T) {
 		}
 	})
 }
+
+// Another host has turned outer/inner into inner/outer, and both are in use here. The kernel may have failed to move
+// inner, without a retry that would tell us. It would then refuse to move outer below inner with ELOOP.
+func TestDirectoryIsNotMovedBelowItsFormerChild(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		table := newInodeTable(kcache.NewConn(zap.NewNop()))
+		table.root = posix.RootIno
+		lookUp := func(dir uint64, name string, ino posix.Ino) *inode {
+			r := table.conn.Begin(uint32(ino))
+			found := names.Dentry{Dir: dir, Name: name}
+			table.followMove(r, found, ino, false)
+			n, _ := table.bind(r, found, &posix.Attr{Ino: ino, Mode: syscall.S_IFDIR}, 0)
+			return n
+		}
+		const outerIno, innerIno, otherIno = 10, 11, 12
+		outer := lookUp(rootID, "outer", outerIno)
+		inner := lookUp(outer.id, "inner", innerIno)
+		other := lookUp(rootID, "other", otherIno)
+		for _, n := range []*inode{outer, inner, other} {
+			table.beginDrop(n.bindings[0])
+			table.endDrop(n.bindings[0])
+		}
+
+		if lookUp(rootID, "inner", innerIno) != inner {
+			t.Fatal("the first directory got a new node")
+		}
+		if lookUp(inner.id, "outer", outerIno) == outer {
+			t.Error("the former parent has kept its node")
+		}
+		if lookUp(inner.id, "other", otherIno) != other {
+			t.Error("an unrelated directory got a new node")
+		}
+	})
+}

@@ -334,6 +334,7 @@ func (t *inodeTable) move(n *inode, from, to names.Dentry) {
 		t.unbindLocked(n.bindings[i])
 	}
 	n.move.Store(nil)
+	n.formerParents = nil
 	n.formerName = from
 	n.renamed = t.conn.Begin(0)
 

@@ -40,6 +40,8 @@ type inode struct {
 	splitter     uint32       // the thread of the last append, if more parts may follow
 
 	inWriteback atomic.Bool // see FS.listUnconfirmed
+
+	formerParents []uint64 // directories in which the kernel may still have its dentry; see addFormerParentLocked
 }
 
 func (n *inode) getTopDir() string {

@@ -628,6 +628,11 @@ var mutants = []mutant{
 		"./internal/volume", "TestUnlockReportsLostTransaction",
 	},
 	{
+		"a directory is moved below its former child", "internal/mount/fusefs/moves.go",
+		"t.addFormerParentLocked(n, old.name.Dir)", "",
+		"./internal/mount/fusefs", "TestDirectoryIsNotMovedBelowItsFormerChild",
+	},
+	{
 		"a lost lock stops all users of a mount", "internal/volume/locks/lost.go",
 		"if known && uid != o.uid", "if !known && uid != o.uid",
 		"./test/e2e", "TestLostLockStopsItsHolder",
