@@ -172,6 +172,29 @@ func TestUnlockReportsLostTransaction(t *testing.T) {
 	}
 }
 
+// Requests for other ranges neither end a transaction nor get its error.
+func TestLostTransactionConcernsOnlyItsLock(t *testing.T) {
+	withHeldRoot(t, func(t *testing.T, c *simulate.Cluster, a, _ *mount) {
+		db := a.queueFile("db", "data")
+		lockByte := func(kind uint8, offset int64) error {
+			return db.Lock(t.Context(), command.Lock{Type: kind, Start: offset, End: offset, Owner: 1})
+		}
+		must(t, lockByte(command.WriteLock, 0))
+		journal := a.queueFile("journal", "old data")
+		must(t, errors.Join(db.Sync(t.Context()), journal.Close()))
+
+		c.Net.Isolate(a.name)
+		must(t, a.mutate(&command.Unlink{At: at("journal")}))
+		time.Sleep(2 * timing.SessionTimeout)
+		c.Net.Heal()
+
+		must(t, errors.Join(lockByte(command.ReadLock, 1), lockByte(command.Unlock, 1)))
+		if err := lockByte(command.Unlock, 0); !errors.Is(err, syscall.EIO) {
+			t.Errorf("the unlock of the transaction's range = %v, want EIO", err)
+		}
+	})
+}
+
 // A lock evicts the file's pages unless its version is known, and is the same as at the last lock.
 func TestQueuedFileHasVersion(t *testing.T) {
 	withHeldRoot(t, func(t *testing.T, _ *simulate.Cluster, a, b *mount) {

@@ -133,7 +133,7 @@ func (s *Server) locateChunk(ctx context.Context, r *wire.ChunkRange) (*wire.Loc
 		// sectors would get a valid stamp.
 		stamp := s.storage.shared.Stamp(r.Chunk)
 
-		// A fault from now on invalidates the stamp. One since the check of the lease has not, and must be caught here.
+		// A later fault of the target invalidates this stamp. An earlier fault does not, so it is checked for now.
 		if fault := t.findFault(); fault != "" {
 			return wire.Busy("%s", t.describeFault(fault))
 		}

@@ -1,7 +1,6 @@
 package locks
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"math"
@@ -110,7 +109,7 @@ type lockRequest struct {
 	abandoned bool // the caller has returned an error; guarded by Table.mu
 	done      chan struct{}
 	err       error // why the request has had no effect; valid once done is closed
-	commitErr error // of the transaction that an unlock has ended; likewise
+	commitErr error // result of committing the transaction that the request has ended; valid once done is closed
 }
 
 // record applies l to the held ranges.
@@ -128,6 +127,18 @@ func (o *lockOwner) record(l command.Lock) {
 		held = append(held, lockRange{l.Start, l.End, l.Type})
 	}
 	o.held = held
+}
+
+// endsTransaction reports whether l gives up a lock under which the owner may have changed files. That is a write lock
+// or, if the owner has none, a read lock. A request for some other range leaves the transaction open.
+func (o *lockOwner) endsTransaction(l command.Lock) bool {
+	isWriteLocked := func(r lockRange) bool { return r.kind == command.WriteLock }
+	if !slices.ContainsFunc(o.held, isWriteLocked) {
+		return l.Type == command.Unlock
+	}
+	return l.Type != command.WriteLock && slices.ContainsFunc(o.held, func(r lockRange) bool {
+		return isWriteLocked(r) && r.start <= l.End && l.Start <= r.end
+	})
 }
 
 // addSession records that a command is about to be sent in s.
@@ -187,7 +198,7 @@ func (t *Table) submitLocked(h File, l command.Lock) *lockRequest {
 		t.mu.Lock()
 		releases := l.Type != command.WriteLock && len(o.held) > 0
 		var ended *transaction
-		if releases {
+		if o.endsTransaction(l) {
 			ended = o.transaction
 			o.transaction = nil
 		}
@@ -366,7 +377,7 @@ func (t *Table) await(ctx context.Context, r *lockRequest) (err error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if periodic.IsClosed(r.done) {
-		return cmp.Or(r.err, r.commitErr)
+		return r.err
 	}
 	r.abandoned = true
 	return err
@@ -419,7 +430,13 @@ func (t *Table) Set(ctx context.Context, h File, l command.Lock) error {
 			return err
 		}
 	}
-	err := t.await(ctx, t.submit(ctx, h, l))
+	r := t.submit(ctx, h, l)
+	err := t.await(ctx, r)
+
+	// Only the owner gets this error. Other callers of await wait merely for its lock to be gone.
+	if err == nil && r != nil {
+		return r.commitErr
+	}
 
 	// The leader reports a conflict as EBUSY, because EAGAIN from a command means that it should be retried.
 	if route.IsErrno(err, syscall.EBUSY) {
