@@ -210,6 +210,10 @@ func TestWindowFollowsTheNodesSpeed(t *testing.T) {
 		// The node sends the first half of the file at 1 MiB/s, in the order of the requests.
 		s.Read = func(ctx context.Context, p []byte, off int64) (int, error) {
 			if off < 64*mib {
+				// Each request has a goroutine, and the race detector shuffles those that start together. These few
+				// virtual nanoseconds restore their order. docs/STATUS.md says what happens in another order.
+				time.Sleep(time.Duration(off / minBlockBytes))
+
 				mu.Lock()
 				delay := max(time.Until(drained), 0) + time.Duration(len(p))*time.Second/mib
 				drained = time.Now().Add(delay)

@@ -410,7 +410,7 @@ var mutants = []mutant{
 	},
 	{
 		"a node is removed while it has a lease", "node/cluster/detector.go",
-		"if time.Since(h.last) < timing.MinDownAfter {", "if false {",
+		"if time.Since(h.last) < timing.MinDownAfter {", "if time.Since(h.last) < 0*timing.MinDownAfter {",
 		"./node/cluster", "TestRemovalOutwaitsLease",
 	},
 	{
