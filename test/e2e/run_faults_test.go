@@ -93,6 +93,18 @@ func TestRunStoppedWhileAwaitingWriterIsInterrupted(t *testing.T) {
 	}
 }
 
+// Without a terminal, SIGINT is a request to stop like SIGTERM. Sent to the process group, it kills the worker too.
+func TestRunStoppedBySIGINTWhileAwaitingWriterIsInterrupted(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.start(`benchfs run --mount fs --stage-out out --linger 1m -- sh -ec '
+		echo early >fs/a; env --default-signal=INT sleep 600 &'`)
+	j.awaitOutput("waiting up to")
+	mustSucceed(t, syscall.Kill(-j.cmd.Process.Pid, syscall.SIGINT))
+	j.wait(75)
+	j.expect("out/a", "early")
+}
+
 // Setting a process title overwrites the environment. Neither process has used the mount when the command exits.
 func TestRunAwaitsAndKillsItsDescendants(t *testing.T) {
 	NeedMount(t)
@@ -113,6 +125,10 @@ func TestRunRefusesMountInSchedulersTempDir(t *testing.T) {
 	}
 	j.run(0, "env JOB_ID=4711"+run+"fs -- true")
 	j.run(0, "env JOB_ID=471"+run+"4711.1.all.q/fs -- true") // the directory is not this job's
+
+	// Scripts have a JOB_ID of their own, which can match a part of any path.
+	sh(t, j.dir, "mkdir nvme1")
+	j.run(0, "env JOB_ID=1 TMPDIR=$PWD/nvme1 benchfs run --mount nvme1/fs -- true")
 }
 
 func TestRunNamesUnfinishedFile(t *testing.T) {

@@ -167,10 +167,13 @@ func (e *execution) watchSignals(ctx context.Context, signals <-chan os.Signal) 
 		case <-ctx.Done():
 			return
 		case s := <-signals:
+			// The rule is the same as during the command. The signal may have ended the processes that the command has
+			// left, and the job must not then count as a success.
+			if process.IsStopSignal(s) && !process.IsFromKeyboard(s) {
+				e.stop()
+			}
 			if s == syscall.SIGINT {
 				e.apply((*lifecycle).interrupt)
-			} else if process.IsStopSignal(s) {
-				e.stop()
 			}
 		}
 	}

@@ -278,7 +278,12 @@ func (j *Job) findNestedResults(in stage.Spec) (dirs []string) {
 // of such a directory has the job's ID, and not merely as a part of a longer number.
 func findJobTempDir(getenv func(string) string) string {
 	dir := getenv("TMPDIR")
-	for _, variable := range []string{"JOB_ID", "PBS_JOBID", "LSB_JOBID", "SLURM_JOB_ID"} {
+
+	// Many scripts have a JOB_ID of their own, so only Grid Engine's form of the name counts: JOB.TASK.QUEUE.
+	if id := getenv("JOB_ID"); id != "" && strings.HasPrefix(filepath.Base(dir), id+".") {
+		return dir
+	}
+	for _, variable := range []string{"PBS_JOBID", "LSB_JOBID", "SLURM_JOB_ID"} {
 		id := getenv(variable)
 		if found, _ := regexp.MatchString(`\D`+regexp.QuoteMeta(id)+`(\D|$)`, dir); found && id != "" {
 			return dir

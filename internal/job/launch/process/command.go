@@ -69,9 +69,8 @@ func RunCommand(
 		select {
 		case s := <-signals:
 			// The terminal has sent this to the command too. Forwarding would double it, and for a shell or a
-			// debugger Ctrl-C does not mean that the job should end. The terminal is inspected each time, since the
-			// user can move the job with 'fg' and 'bg'.
-			if _, foreground := InspectTerminal(); foreground && IsKeyboardSignal(s) {
+			// debugger Ctrl-C does not mean that the job should end.
+			if IsFromKeyboard(s) {
 				continue
 			}
 

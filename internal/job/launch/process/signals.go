@@ -49,3 +49,10 @@ func IsStopSignal(s os.Signal) bool {
 
 // IsKeyboardSignal reports whether a terminal sends s to all processes in its foreground.
 func IsKeyboardSignal(s os.Signal) bool { return s == syscall.SIGINT || s == syscall.SIGQUIT }
+
+// IsFromKeyboard reports whether s, which this process has just received, has probably come from its terminal. It
+// inspects the terminal each time, since the user can move the job with 'fg' and 'bg'.
+func IsFromKeyboard(s os.Signal) bool {
+	_, foreground := InspectTerminal()
+	return foreground && IsKeyboardSignal(s)
+}
