@@ -6,11 +6,11 @@ package main
 import (
 	"fmt"
 	"os"
-	"os/signal"
 	"strings"
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/internal/base/supervised"
 	"github.com/benchfs/benchfs/transport/ucx/helper"
 	"github.com/benchfs/benchfs/transport/ucx/worker"
 )
@@ -34,8 +34,8 @@ func main() {
 }
 
 func serve() error {
-	// A scheduler signals all processes of a job, and stage-out comes after that.
-	signal.Ignore(unix.SIGINT, unix.SIGTERM, unix.SIGHUP)
+	// worker.Load makes SIGABRT fatal again, for UCX's assertions. The parent replaces a helper that has died.
+	supervised.IgnoreSignals()
 
 	// The sandbox does not affect files that are already open.
 	closeInherited()

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"os/signal"
+	"runtime"
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/base/heap"
@@ -38,5 +39,19 @@ func main() {
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), stopSignals...)
 	context.AfterFunc(ctx, stop) // a second signal terminates the process
-	os.Exit(cli.Run(ctx, os.Args))
+	code := cli.Run(ctx, os.Args)
+	if code == process.ExitSignalBase+int(syscall.SIGINT) && process.IsFromKeyboard(os.Interrupt) {
+		dieOfInterrupt()
+	}
+	os.Exit(code)
+}
+
+// dieOfInterrupt ends the process by SIGINT, unless it has started with that signal ignored. After Ctrl-C, a shell ends
+// its script only if the child has died of the signal. After a mere status of 130, it would start the next job.
+func dieOfInterrupt() {
+	signal.Reset(os.Interrupt)
+
+	// A signal for this very thread is handled before the call returns, so the caller's exit cannot overtake it.
+	runtime.LockOSThread()
+	_ = syscall.Tgkill(os.Getpid(), syscall.Gettid(), syscall.SIGINT) // if it fails, the status still tells
 }

@@ -156,6 +156,17 @@ func TestRunPerNodeFailsTogether(t *testing.T) {
 	mustSucceed(t, os.Remove(j.Home+"/meet"))
 }
 
+// A scheduler signals a command and its instance at once. The command's peers may report their failure first.
+func TestRunPerNodeEvictedAfterPeerHasFailed(t *testing.T) {
+	j := newPerNodeJob(t)
+	j.expectExit(interrupted, "", j.startAll(byDirectory+`-- sh -ec 'trap end=1 TERM; : >started$NODE_RANK
+		until [ -e started0 -a -e started1 -a -e started2 ]; do sleep 0.05 || :; done
+		[ $NODE_RANK != 2 ] || exit 7
+		until [ "$end" ]; do sleep 0.05 || :; done
+		[ $NODE_RANK = 1 ] || exit 0
+		kill -TERM `+runPID+`; sleep 1 || :'`)...)
+}
+
 // Interrupts that were meant for the command do not abort stage-out.
 func TestRunPerNodeSavesAfterInterrupts(t *testing.T) {
 	j := newPerNodeJob(t)

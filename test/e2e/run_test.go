@@ -192,6 +192,24 @@ func TestRunForwardsNotices(t *testing.T) {
 		test "$got"; done'`)
 }
 
+// A scheduler sends its notice to every process of a job. By default, a Go program dies of these two.
+func TestRunSurvivesNoticeForAllProcesses(t *testing.T) {
+	NeedMount(t)
+	for _, notice := range []syscall.Signal{syscall.SIGQUIT, syscall.SIGABRT} {
+		t.Run(notice.String(), func(t *testing.T) {
+			j := newLocalJob(t)
+			j.start(`benchfs run --mount fs --stage-out out -- sh -ec 'ulimit -c 0; trap got=1 QUIT ABRT; echo started
+				until [ "$got" ]; do sleep 0.05 || :; done; trap "" QUIT ABRT; sleep 0.5; echo saved >fs/checkpoint'`)
+			j.awaitOutput("started")
+			j.signal("", notice)
+			if out := j.wait(0); strings.Contains(out, "unexpectedly") {
+				t.Errorf("the notice has ended a daemon:\n%s", out)
+			}
+			j.expect("out/checkpoint", "saved")
+		})
+	}
+}
+
 // A script starts its background commands like this.
 func TestRunKeepsSIGINTIgnored(t *testing.T) {
 	j := newLocalJob(t)
@@ -221,6 +239,23 @@ sys.exit(os.waitstatus_to_exitcode(os.waitpid(job, 0)[1]))
 `), 0o600))
 	j.run(0, `/usr/bin/python3 terminal.py benchfs run -- sh -ec 'trap got=1 INT; : >started
 		until [ "$got" ]; do sleep 0.01 || true; done; sleep 0.2'`)
+}
+
+// Bash continues its script after Ctrl-C, unless the program that it was waiting for has died of that signal.
+func TestRunLetsCtrlCEndTheCallingScript(t *testing.T) {
+	j := newLocalJob(t)
+	mustSucceed(t, os.WriteFile(j.dir+"/terminal.py", []byte(`
+import os, pty, signal, sys, time
+shell, terminal = pty.fork()
+if shell == 0:
+    os.execvp("bash", ["bash", "-c", "benchfs run -- sh -c ': >started; exec sleep 600' >job.log 2>&1; : >continued"])
+while not os.path.exists("started"):
+    time.sleep(0.01)
+os.write(terminal, b"\x03")
+status = os.waitstatus_to_exitcode(os.waitpid(shell, 0)[1])
+sys.exit(status != -signal.SIGINT or os.path.exists("continued"))
+`), 0o600))
+	j.run(0, "/usr/bin/python3 terminal.py")
 }
 
 func TestRunKillsCommandAfterGrace(t *testing.T) {
@@ -311,6 +346,26 @@ func TestRunSurvivesDaemonCrash(t *testing.T) {
 	j.wait(0)
 	j.expect("log", "node0: daemon ended unexpectedly (signal: killed)")
 	j.expect("out/b", "input")
+}
+
+// The command does not need the node, and succeeds. The job does so only if the node has come back.
+func TestRunCountsDaemonThatCannotRestartAsLost(t *testing.T) {
+	for name, tt := range map[string]struct {
+		repair string
+		status int
+	}{
+		"stays down": {"", 75},
+		"comes back": {`mv $config.good $config; until grep -q "ready" $daemon_log; do sleep 0.1; done; sleep 3`, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			j := newLocalJob(t)
+			j.run(tt.status, `benchfs run --nodes 3 --replicas 2 -- sh -ec '
+				config=$(echo $TMPDIR/*/node2/data.toml); daemon_log=${config%.toml}/benchfsd.log
+				mv $config $config.good; echo broken >$config; kill -9 $(pgrep -f "$config"); : >$daemon_log
+				until grep -q "unexpectedly (exit status" log; do sleep 0.1; done
+				`+tt.repair+`'`)
+		})
+	}
 }
 
 // One node does not return, and the others have new addresses.

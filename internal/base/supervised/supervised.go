@@ -10,14 +10,19 @@ import (
 )
 
 // Context returns a context that is canceled at the end of standard input: when the parent closes the
-// pipe, or dies. It makes the process ignore termination signals, because a batch scheduler sends
-// them to all processes of a job while the job's results are still to be saved.
+// pipe, or dies. It calls [IgnoreSignals].
 func Context() context.Context {
-	signal.Ignore(syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP)
+	IgnoreSignals()
 	ctx, cancel := context.WithCancel(context.Background())
 	go func() {
 		defer cancel()
 		_, _ = io.Copy(io.Discard, os.Stdin)
 	}()
 	return ctx
+}
+
+// IgnoreSignals makes the process survive the signals that are meant for a job's command, and that would end a Go
+// program. A batch scheduler sends them to all processes of a job while the job's results are still to be saved.
+func IgnoreSignals() {
+	signal.Ignore(syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGQUIT, syscall.SIGABRT)
 }

@@ -203,12 +203,13 @@ func (s *finalizer) finalizeNode(ctx context.Context, n *node) (control.Finalize
 	return retryCall(ctx, n, control.MethodFinalize, control.None{})
 }
 
-// hasLostNode reports whether a mount has ended before its final commit, or a node has not answered since the command
-// has ended. It must follow finalize.
+// hasLostNode reports whether a mount has ended before its final commit, a daemon cannot be restarted, or a node has
+// not answered since the command has ended. It must follow finalize.
 func (s *finalizer) hasLostNode() bool {
 	return slices.ContainsFunc(s.g.nodes, func(n *node) bool {
 		e := s.endings[n]
-		return e.finalized.Ended != "" || errors.Is(e.err, errNodeLost) || e.silent && n.isLost()
+		isUnreachable := errors.Is(e.err, errNodeLost) || e.silent && n.isLost()
+		return e.finalized.Ended != "" || n.getLastPing().HasLostDaemon || isUnreachable
 	})
 }
 

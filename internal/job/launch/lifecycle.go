@@ -153,9 +153,10 @@ func (l *lifecycle) end(i incidents) int {
 	// The command's status cannot be trusted: it may have failed because of the loss, or have missed it.
 	case i.lostNode && l.hasCommand:
 		return process.ExitInterrupted
-	// A scheduler that signals all processes may reach the command first, whose death then looks like a failure. Our
-	// own signal follows, and tells it from a command that has that status for reasons of its own.
-	case l.exitCode == process.ExitTerminated && (i.evicted || l.stoppedBy == byEviction):
+	// A scheduler that signals all processes may reach a command first. That command dies, and its peers on other hosts
+	// may fail with any status before our own signal is reported. So the order of the reports proves nothing. If the
+	// failure had a cause of its own, the next run ends with it.
+	case l.exitCode != 0 && (i.evicted || l.stoppedBy == byEviction):
 		return process.ExitInterrupted
 	case !l.isCutShort || !l.hasCommand: // a stop that came after the end of the work has interrupted nothing
 	case l.stoppedBy == byEviction:

@@ -23,6 +23,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/base/supervised"
 	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/internal/base/wait"
@@ -78,8 +79,8 @@ type TakeOverFunc func(*control.Takeover, control.Plan, *auth.Credentials) (done
 // It makes the process ignore termination signals, which a scheduler sends to all processes of a job
 // before stage-out can begin.
 func Run(in io.Reader, out io.Writer, self, daemonProgram string, takeOver TakeOverFunc) (err error) {
-	// SIGPIPE is included because the reader of standard output and error, ssh or srun, may die first.
-	signal.Ignore(syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGPIPE)
+	supervised.IgnoreSignals()
+	signal.Ignore(syscall.SIGPIPE) // the reader of standard output and error, ssh or srun, may die first
 	dir, err := openNode(in)
 	if err != nil {
 		return err
@@ -435,6 +436,7 @@ func (a *agent) answerPing(ctx context.Context, r control.PingRequest) (reply co
 	}
 
 	reply.RestartsDaemon = a.daemon.crashed.Load() && !a.daemon.failed.Load()
+	reply.HasLostDaemon = a.daemon.lost.Load()
 
 	// A service's agent has no events or mount, so its ping only shows that the coordinator is alive.
 	changed, err := a.coordinator.Admit(r.LivenessPort)

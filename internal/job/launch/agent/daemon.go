@@ -41,6 +41,7 @@ type daemon struct {
 	ready        atomic.Bool // it has joined its cluster at some time
 	crashed      atomic.Bool // it has ended unexpectedly at some time
 	failed       atomic.Bool // it has exited, and is not restarted
+	lost         atomic.Bool // see [control.PingReply.HasLostDaemon]
 
 	// Set by reservePorts.
 	host, bindHost string
@@ -302,17 +303,17 @@ func (d *daemon) supervise(child *localcluster.Child) {
 	// The flag d.stopped ends the supervision, and not a context. restart tests it under the same lock as retire sets
 	// it, so no process can start after retire has returned the last one.
 	run := func() (err error) {
-		if child == nil {
+		isRestart := child == nil
+		if isRestart {
 			child, err = d.restart()
+			if err != nil {
+				d.lost.Store(true)
+			}
 			if child == nil {
 				return err
 			}
 		}
-
-		// This blocks until the daemon exits. A stopped daemon would neither serve nor be restarted, so it is
-		// continued.
-		limitPauses(context.Background(), child.Process.Pid, child.Exited())
-		err = child.Wait()
+		err = d.awaitExit(child)
 		child = nil
 
 		// A daemon that exits with an error before it was ever ready has a bad setting or disk. Restarts would only
@@ -320,9 +321,12 @@ func (d *daemon) supervise(child *localcluster.Child) {
 		exit, _ := errors.AsType[*exec.ExitError](err)
 
 		// The status of an adopted daemon is unknown, so exit is nil for it, and it is restarted.
-		cannotStart := !d.ready.Load() && exit != nil && exit.Exited()
-		if cannotStart || d.isStopped() {
+		hasFailed := exit != nil && exit.Exited()
+		if hasFailed && !d.ready.Load() || d.isStopped() {
 			return nil
+		}
+		if hasFailed && isRestart {
+			d.lost.Store(true)
 		}
 
 		// Nothing has asked the daemon to stop, so even a clean exit needs a restart, and nil would end the
@@ -337,9 +341,30 @@ func (d *daemon) supervise(child *localcluster.Child) {
 		d.events.add(fmt.Sprintf("daemon ended unexpectedly (%v); restarting it. Its log is %s", err, d.node.LogFile()))
 	})
 	if err != nil {
+		d.lost.Store(true)
 		err = fmt.Errorf("daemon ended unexpectedly (%w); giving up after %d restarts", err, daemonRestarts.MaxRestarts)
 		d.events.add(localcluster.WithLog(err, d.node.LogFile()).Error())
 	}
+}
+
+// awaitExit returns the result of a daemon's process. If that process joins the cluster, the daemon is no longer lost.
+func (d *daemon) awaitExit(child *localcluster.Child) error {
+	// The probe ends before this returns, or a late answer could clear the flag after the caller has set it again.
+	var probe sync.WaitGroup
+	defer probe.Wait()
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
+	if d.lost.Load() {
+		probe.Go(func() {
+			if d.node.WaitReady(ctx, d.httpAddr(), false, d.isAlive) == nil {
+				d.lost.Store(false)
+			}
+		})
+	}
+
+	// This blocks until the daemon exits. A stopped daemon would neither serve nor be restarted, so it is continued.
+	limitPauses(context.Background(), child.Process.Pid, child.Exited())
+	return child.Wait()
 }
 
 // restart returns neither a process nor an error if the node is stopping.

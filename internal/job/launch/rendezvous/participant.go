@@ -202,7 +202,8 @@ func (a *participant) runCommand(run RunOrder) (outcome, *process.Descendants) {
 	r, err := a.config.RunCommand(variables, signals, func() {
 		close(stopping)
 
-		// Rank 0 must not take the result of its own order for a signal from the scheduler.
+		// The command's reaper may get a scheduler's signal before this process does. But rank 0 must not take the
+		// result of its own order for such a signal.
 		if !periodic.IsClosed(a.terminate) {
 			a.reportTermination()
 		}
@@ -223,6 +224,12 @@ func (a *participant) forwardSignals(ctx context.Context, to chan<- os.Signal, s
 		case <-ctx.Done():
 			return
 		case s = <-a.signals:
+			// Only here can a real signal be told from the order. It is reported even if the job is already ending,
+			// since it may be the cause of that. The order that the report brings about must not add a SIGTERM.
+			if process.IsStopSignal(s) && !process.IsFromKeyboard(s) {
+				a.reportTermination()
+				terminate = nil
+			}
 		case <-terminate:
 			s = syscall.SIGTERM
 			terminate = nil
@@ -237,10 +244,6 @@ func (a *participant) forwardSignals(ctx context.Context, to chan<- os.Signal, s
 		select {
 		case to <- s:
 		case <-ctx.Done():
-			// The command has just exited, but those of the other instances must still be ended.
-			if process.IsStopSignal(s) {
-				a.reportTermination()
-			}
 		}
 	}
 }
