@@ -40,7 +40,10 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), stopSignals...)
 	context.AfterFunc(ctx, stop) // a second signal terminates the process
 	code := cli.Run(ctx, os.Args)
-	if code == process.ExitSignalBase+int(syscall.SIGINT) && process.IsFromKeyboard(os.Interrupt) {
+
+	// A command can have this status without any signal, and must not end the user's script then.
+	hasHadCtrlC := ctx.Err() != nil && process.IsFromKeyboard(os.Interrupt)
+	if hasHadCtrlC && code == process.ExitSignalBase+int(syscall.SIGINT) {
 		dieOfInterrupt()
 	}
 	os.Exit(code)

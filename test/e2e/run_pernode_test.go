@@ -167,6 +167,17 @@ func TestRunPerNodeEvictedAfterPeerHasFailed(t *testing.T) {
 		kill -TERM `+runPID+`; sleep 1 || :'`)...)
 }
 
+// A scheduler may begin with SIGINT, and send the signal on which the command saves its state only later.
+func TestRunPerNodeForwardsTerminationAfterInterrupt(t *testing.T) {
+	j := newPerNodeJob(t)
+	j.expectExit(interrupted, "", j.startAll(byDirectory+`--grace 1m -- sh -ec 'trap int=1 INT; trap term=1 TERM
+		: >started$NODE_RANK; until [ -e started0 -a -e started1 -a -e started2 ]; do sleep 0.05 || :; done
+		[ $NODE_RANK = 1 ] || exit 0
+		kill -INT `+runPID+`; until [ "$int" ]; do sleep 0.05 || :; done
+		kill -TERM `+runPID+`; until [ "$term" ]; do sleep 0.05 || :; done; echo saved >saved'`)...)
+	j.home.expect("saved", "saved")
+}
+
 // Interrupts that were meant for the command do not abort stage-out.
 func TestRunPerNodeSavesAfterInterrupts(t *testing.T) {
 	j := newPerNodeJob(t)

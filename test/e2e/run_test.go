@@ -245,10 +245,14 @@ sys.exit(os.waitstatus_to_exitcode(os.waitpid(job, 0)[1]))
 func TestRunLetsCtrlCEndTheCallingScript(t *testing.T) {
 	j := newLocalJob(t)
 	mustSucceed(t, os.WriteFile(j.dir+"/terminal.py", []byte(`
-import os, pty, signal, sys, time
+import os, pty, signal, subprocess, sys, time
 shell, terminal = pty.fork()
 if shell == 0:
-    os.execvp("bash", ["bash", "-c", "benchfs run -- sh -c ': >started; exec sleep 600' >job.log 2>&1; : >continued"])
+    job = "benchfs run -- sh -ec ': >started; exec sleep 600' >job.log 2>&1"
+    without_signal = subprocess.run(["benchfs", "run", "--", "sh", "-ec", "exit 130"], capture_output=True)
+    with open("status", "w") as f:
+        f.write(str(without_signal.returncode))
+    os.execvp("bash", ["bash", "-ec", job + " || true; : >continued"])
 while not os.path.exists("started"):
     time.sleep(0.01)
 os.write(terminal, b"\x03")
@@ -256,6 +260,7 @@ status = os.waitstatus_to_exitcode(os.waitpid(shell, 0)[1])
 sys.exit(status != -signal.SIGINT or os.path.exists("continued"))
 `), 0o600))
 	j.run(0, "/usr/bin/python3 terminal.py")
+	j.expect("status", "130") // the status alone is not a signal
 }
 
 func TestRunKillsCommandAfterGrace(t *testing.T) {
@@ -350,20 +355,28 @@ func TestRunSurvivesDaemonCrash(t *testing.T) {
 
 // The command does not need the node, and succeeds. The job does so only if the node has come back.
 func TestRunCountsDaemonThatCannotRestartAsLost(t *testing.T) {
+	const (
+		breakRestart = `echo broken >$config; kill -9 $(pgrep -f "$config"); : >$daemon_log
+			until grep -q "unexpectedly (exit status" log; do sleep 0.1; done`
+		repair = `; mv $config.good $config; until grep -q "ready" $daemon_log; do sleep 0.1; done; sleep 3`
+
+		// A daemon that opens this pipe never gets further.
+		killRestart = `mkfifo $config; until [ $(grep -c "unexpectedly (signal" log) -ge 2 ]; do
+			kill -9 $(pgrep -f "$config") || :; sleep 0.1; done`
+	)
 	for name, tt := range map[string]struct {
-		repair string
+		fault  string
 		status int
 	}{
-		"stays down": {"", 75},
-		"comes back": {`mv $config.good $config; until grep -q "ready" $daemon_log; do sleep 0.1; done; sleep 3`, 0},
+		"fails":      {breakRestart, interrupted},
+		"is killed":  {killRestart, interrupted},
+		"comes back": {breakRestart + repair, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			j := newLocalJob(t)
 			j.run(tt.status, `benchfs run --nodes 3 --replicas 2 -- sh -ec '
 				config=$(echo $TMPDIR/*/node2/data.toml); daemon_log=${config%.toml}/benchfsd.log
-				mv $config $config.good; echo broken >$config; kill -9 $(pgrep -f "$config"); : >$daemon_log
-				until grep -q "unexpectedly (exit status" log; do sleep 0.1; done
-				`+tt.repair+`'`)
+				mv $config $config.good; `+tt.fault+`'`)
 		})
 	}
 }

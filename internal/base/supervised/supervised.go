@@ -23,6 +23,7 @@ func Context() context.Context {
 
 // IgnoreSignals makes the process survive the signals that are meant for a job's command, and that would end a Go
 // program. A batch scheduler sends them to all processes of a job while the job's results are still to be saved.
+// As a result, SIGQUIT does not print the stacks of such a process.
 func IgnoreSignals() {
 	signal.Ignore(syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGQUIT, syscall.SIGABRT)
 }

@@ -155,7 +155,7 @@ func (l *lifecycle) end(i incidents) int {
 		return process.ExitInterrupted
 	// A scheduler that signals all processes may reach a command first. That command dies, and its peers on other hosts
 	// may fail with any status before our own signal is reported. So the order of the reports proves nothing. If the
-	// failure had a cause of its own, the next run ends with it.
+	// failure had a cause of its own, a next run that gets no signal ends with it.
 	case l.exitCode != 0 && (i.evicted || l.stoppedBy == byEviction):
 		return process.ExitInterrupted
 	case !l.isCutShort || !l.hasCommand: // a stop that came after the end of the work has interrupted nothing

@@ -313,7 +313,7 @@ func (d *daemon) supervise(child *localcluster.Child) {
 				return err
 			}
 		}
-		err = d.awaitExit(child)
+		hasRejoined, err := d.awaitExit(child, isRestart)
 		child = nil
 
 		// A daemon that exits with an error before it was ever ready has a bad setting or disk. Restarts would only
@@ -321,11 +321,14 @@ func (d *daemon) supervise(child *localcluster.Child) {
 		exit, _ := errors.AsType[*exec.ExitError](err)
 
 		// The status of an adopted daemon is unknown, so exit is nil for it, and it is restarted.
-		hasFailed := exit != nil && exit.Exited()
-		if hasFailed && !d.ready.Load() || d.isStopped() {
+		cannotStart := !d.ready.Load() && exit != nil && exit.Exited()
+		if cannotStart || d.isStopped() {
 			return nil
 		}
-		if hasFailed && isRestart {
+
+		// A crash alone is not a loss, since the restart hides it. But the job must not succeed without a node whose
+		// restarts end before they serve, whether they fail or are killed, as for lack of memory.
+		if isRestart && !hasRejoined {
 			d.lost.Store(true)
 		}
 
@@ -347,16 +350,16 @@ func (d *daemon) supervise(child *localcluster.Child) {
 	}
 }
 
-// awaitExit returns the result of a daemon's process. If that process joins the cluster, the daemon is no longer lost.
-func (d *daemon) awaitExit(child *localcluster.Child) error {
+// awaitExit returns the result of a daemon's process, and whether a restarted one has joined the cluster before that.
+// The daemon is no longer lost from the moment that it joins.
+func (d *daemon) awaitExit(child *localcluster.Child, isRestart bool) (hasRejoined bool, err error) {
 	// The probe ends before this returns, or a late answer could clear the flag after the caller has set it again.
 	var probe sync.WaitGroup
-	defer probe.Wait()
 	ctx, cancel := context.WithCancel(context.Background())
-	defer cancel()
-	if d.lost.Load() {
+	if isRestart {
 		probe.Go(func() {
-			if d.node.WaitReady(ctx, d.httpAddr(), false, d.isAlive) == nil {
+			hasRejoined = d.node.WaitReady(ctx, d.httpAddr(), false, d.isAlive) == nil
+			if hasRejoined {
 				d.lost.Store(false)
 			}
 		})
@@ -364,7 +367,10 @@ func (d *daemon) awaitExit(child *localcluster.Child) error {
 
 	// This blocks until the daemon exits. A stopped daemon would neither serve nor be restarted, so it is continued.
 	limitPauses(context.Background(), child.Process.Pid, child.Exited())
-	return child.Wait()
+	err = child.Wait()
+	cancel()
+	probe.Wait()
+	return hasRejoined, err
 }
 
 // restart returns neither a process nor an error if the node is stopping.

@@ -224,20 +224,23 @@ func (a *participant) forwardSignals(ctx context.Context, to chan<- os.Signal, s
 		case <-ctx.Done():
 			return
 		case s = <-a.signals:
-			// Only here can a real signal be told from the order. It is reported even if the job is already ending,
-			// since it may be the cause of that. The order that the report brings about must not add a SIGTERM.
+			// A real signal is reported even if the job is already ending, since it may be why a peer has failed.
+			// Rank 0 answers with its order to terminate. That order is ignored, because the command gets this signal.
 			if process.IsStopSignal(s) && !process.IsFromKeyboard(s) {
 				a.reportTermination()
 				terminate = nil
 			}
 		case <-terminate:
-			s = syscall.SIGTERM
 			terminate = nil
+			if periodic.IsClosed(stopping) {
+				continue
+			}
+			s = syscall.SIGTERM
 		}
 
 		// If a scheduler signals all instances, each also gets the order, before or after. A second SIGTERM could
 		// interrupt the checkpoint that the first has started.
-		if s == syscall.SIGTERM && (sent || periodic.IsClosed(stopping)) {
+		if s == syscall.SIGTERM && sent {
 			continue
 		}
 		sent = sent || s == syscall.SIGTERM
