@@ -85,6 +85,9 @@ func (b *bucket) read() (tree, error) {
 		version := objectVersion{o.Key, o.ETag, o.LastModified}
 		if _, isCached := b.cache[version]; !isCached {
 			e, err := b.readObject(o.Key)
+			if minio.ToErrorResponse(err).Code == minio.NoSuchKey && b.isUnlisted(o.Key) {
+				err = errAdvanced
+			}
 			if err != nil {
 				return nil, fmt.Errorf("read %q: %w", o.Key, err)
 			}
@@ -100,6 +103,13 @@ func (b *bucket) read() (tree, error) {
 		t[dir] = cmp.Or(t[dir], entry{Mode: unix.S_IFDIR, File: dir, Bare: true})
 	}
 	return t, nil
+}
+
+// isUnlisted reports whether a new listing lacks a key. That tells an object that has just been deleted from one that
+// the server keeps listing but cannot read, which would prove no progress.
+func (b *bucket) isUnlisted(key string) bool {
+	objects, err := b.list("")
+	return err == nil && !slices.ContainsFunc(objects, func(o minio.ObjectInfo) bool { return o.Key == key })
 }
 
 func (b *bucket) readObject(key string) (e entry, _ error) {

@@ -57,7 +57,7 @@ func hasPendingRecord(names []string) bool {
 
 var errChanging = errors.New("the destination is being published")
 
-// errAdvanced means that two reads in a row have found different files.
+// errAdvanced means that two reads in a row have found different files, or that a file was deleted during a read.
 var errAdvanced = errors.New("the destination has changed between two reads")
 
 // readLive reads the destination of a running job. It fails if a round interferes.
