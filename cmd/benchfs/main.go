@@ -34,16 +34,25 @@ func main() {
 
 	// A script starts background commands with SIGINT ignored. After a handler, a job's command would not inherit that.
 	stopSignals := []os.Signal{syscall.SIGTERM}
+	interrupts := make(chan os.Signal, 1) // tells which of the two signals has ended ctx
 	if !signal.Ignored(os.Interrupt) {
 		stopSignals = append(stopSignals, os.Interrupt)
+		signal.Notify(interrupts, os.Interrupt)
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), stopSignals...)
-	context.AfterFunc(ctx, stop) // a second signal terminates the process
+
+	// A second signal terminates the process.
+	context.AfterFunc(ctx, func() {
+		stop()
+		signal.Stop(interrupts)
+	})
 	code := cli.Run(ctx, os.Args)
 
-	// A command can have this status without any signal, and must not end the user's script then.
-	hasHadCtrlC := ctx.Err() != nil && process.IsFromKeyboard(os.Interrupt)
-	if hasHadCtrlC && code == process.ExitSignalBase+int(syscall.SIGINT) {
+	// A command can have either status without any signal, and must not end the user's script then. The second is that
+	// of a job whose start was canceled. It asks for another run, which a user who has pressed Ctrl-C does not want.
+	hasHadCtrlC := len(interrupts) > 0 && process.IsFromKeyboard(os.Interrupt)
+	wasInterrupted := code == process.ExitSignalBase+int(syscall.SIGINT) || code == process.ExitInterrupted
+	if hasHadCtrlC && wasInterrupted {
 		dieOfInterrupt()
 	}
 	os.Exit(code)

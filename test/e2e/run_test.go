@@ -263,6 +263,41 @@ sys.exit(status != -signal.SIGINT or os.path.exists("continued"))
 	j.expect("status", "130") // the status alone is not a signal
 }
 
+// The job never gets past its start, since it waits for a second instance.
+func TestRunLetsCtrlCEndAScriptThatRetries(t *testing.T) {
+	j := newLocalJob(t)
+	mustSucceed(t, os.WriteFile(j.dir+"/terminal.py", []byte(`
+import os, pty, signal, sys, time
+shell, terminal = pty.fork()
+if shell == 0:
+    job = "benchfs run --nodes 2 --node-rank 0 --rendezvous ./meet -- true >job.log 2>&1"
+    os.execvp("bash", ["bash", "-ec", job + " || true; : >continued"])
+while not (os.path.isdir("meet") and os.listdir("meet")):
+    time.sleep(0.01)
+os.write(terminal, b"\x03")
+status = os.waitstatus_to_exitcode(os.waitpid(shell, 0)[1])
+sys.exit(status != -signal.SIGINT or os.path.exists("continued"))
+`), 0o600))
+	j.run(0, "/usr/bin/python3 terminal.py")
+}
+
+// In the foreground of a terminal, neither the status 130 nor another signal stands for Ctrl-C.
+func TestRunDoesNotTakeTerminationForCtrlC(t *testing.T) {
+	j := newLocalJob(t)
+	mustSucceed(t, os.WriteFile(j.dir+"/terminal.py", []byte(`
+import os, pty, signal, sys, time
+job, terminal = pty.fork()
+if job == 0:
+    command = "trap 'exit 130' TERM; : >started; while :; do sleep 0.05; done"
+    os.execvp("benchfs", ["benchfs", "run", "--", "sh", "-ec", command])
+while not os.path.exists("started"):
+    time.sleep(0.01)
+os.kill(job, signal.SIGTERM)
+sys.exit(os.waitstatus_to_exitcode(os.waitpid(job, 0)[1]) != 130)
+`), 0o600))
+	j.run(0, "/usr/bin/python3 terminal.py")
+}
+
 func TestRunKillsCommandAfterGrace(t *testing.T) {
 	j := newLocalJob(t)
 	j.start(`benchfs run --stage-in in --stage-out out --grace 100ms -- sh -ec 'trap "" INT; echo started; sleep 600'`)

@@ -97,6 +97,10 @@ func (d *Descendants) awaitOrKill(deadline time.Time, signals <-chan os.Signal, 
 	for expired := time.After(time.Until(deadline)); ; {
 		select {
 		case s := <-signals:
+			// The terminal has sent this to the descendants too, as it does while the command runs.
+			if IsFromKeyboard(s) {
+				continue
+			}
 			if IsStopSignal(s) {
 				onStop()
 			}
