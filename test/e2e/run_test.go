@@ -391,27 +391,39 @@ func TestRunSurvivesDaemonCrash(t *testing.T) {
 // The command does not need the node, and succeeds. The job does so only if the node has come back.
 func TestRunCountsDaemonThatCannotRestartAsLost(t *testing.T) {
 	const (
-		breakRestart = `echo broken >$config; kill -9 $(pgrep -f "$config"); : >$daemon_log
+		breakRestart = `echo broken >$config; kill -9 $(pgrep -f "$config")
 			until grep -q "unexpectedly (exit status" log; do sleep 0.1; done`
-		repair = `; mv $config.good $config; until grep -q "ready" $daemon_log; do sleep 0.1; done; sleep 3`
+
+		// The command does not wait for the daemon, so the job must.
+		repair = `; mv $config.good $config`
 
 		// A daemon that opens this pipe never gets further.
-		killRestart = `mkfifo $config; until [ $(grep -c "unexpectedly (signal" log) -ge 2 ]; do
+		hangRestart = `mkfifo $config; kill -9 $(pgrep -f "$config")
+			until grep -q "unexpectedly (signal" log; do sleep 0.1; done`
+		killRestart = `; until [ $(grep -c "unexpectedly (signal" log) -ge 2 ]; do
 			kill -9 $(pgrep -f "$config") || :; sleep 0.1; done`
+
+		// The next agent can neither use the daemon's configuration nor write another.
+		killAgent = `mkdir $config; daemon=$(pgrep -f "$config"); kill -9 $(ps -o ppid= $daemon) $daemon
+			until grep -q "another has taken its place" log; do sleep 0.1; done`
 	)
 	for name, tt := range map[string]struct {
 		fault  string
 		status int
 	}{
 		"fails":      {breakRestart, interrupted},
-		"is killed":  {killRestart, interrupted},
+		"hangs":      {hangRestart, interrupted},
+		"is killed":  {hangRestart + killRestart, interrupted},
+		"new agent":  {killAgent, interrupted},
 		"comes back": {breakRestart + repair, 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			j := newLocalJob(t)
 			j.run(tt.status, `benchfs run --nodes 3 --replicas 2 -- sh -ec '
-				config=$(echo $TMPDIR/*/node2/data.toml); daemon_log=${config%.toml}/benchfsd.log
-				mv $config $config.good; `+tt.fault+`'`)
+				config=$(echo $TMPDIR/*/node2/data.toml); mv $config $config.good; `+tt.fault+`'`)
+			if tt.status != 0 {
+				j.expect("log", "node2: its daemon has not come back")
+			}
 		})
 	}
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
+	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/launch/control"
@@ -37,6 +38,10 @@ const (
 	// may depend on it. It outlasts control.LostAfter and the election of a leader, and leaves more than half of
 	// Slurm's usual 30 s before SIGKILL for saving what survives.
 	degradedTimeout = 12 * time.Second
+
+	// rejoinTimeout is how long after stage-out a crashed daemon may still take to come back. A restart usually takes
+	// about a second. The results are saved by then, but the scheduler may be about to kill the job.
+	rejoinTimeout = timing.SchedulerGrace / 3
 )
 
 // ending is what a coordinator learns about a node at the end of the command.
@@ -203,14 +208,31 @@ func (s *finalizer) finalizeNode(ctx context.Context, n *node) (control.Finalize
 	return retryCall(ctx, n, control.MethodFinalize, control.None{})
 }
 
-// hasLostNode reports whether a mount has ended before its final commit, a daemon cannot be restarted, or a node has
-// not answered since the command has ended. It must follow finalize.
+// hasLostNode reports whether a mount has ended before its final commit, a node has not answered since the command has
+// ended, or a crashed daemon does not come back. It can wait up to rejoinTimeout for the last. It must follow finalize.
 func (s *finalizer) hasLostNode() bool {
-	return slices.ContainsFunc(s.g.nodes, func(n *node) bool {
+	isLost := func(n *node) bool {
 		e := s.endings[n]
 		isUnreachable := errors.Is(e.err, errNodeLost) || e.silent && n.isLost()
-		return e.finalized.Ended != "" || n.getLastPing().HasLostDaemon || isUnreachable
+		return e.finalized.Ended != "" || isUnreachable
+	}
+	if slices.ContainsFunc(s.g.nodes, isLost) {
+		return true
+	}
+
+	// A crash alone is not a loss, since a restart hides it. But a restart can fail, be killed for lack of memory, or
+	// hang on a broken disk. Only the daemon's own answer tells all of those from a success, so it is asked now.
+	err := visitAll(s.g.nodes, requestTimeout, func(ctx context.Context, n *node) error {
+		if !n.getLastPing().HasCrashedDaemon {
+			return nil
+		}
+		_, err := retryCall(ctx, n, control.MethodRejoin, rejoinTimeout)
+		return err
 	})
+	if err != nil {
+		s.g.log.Print(err)
+	}
+	return err != nil
 }
 
 // updateLostPaths gives the files that have lost changes their current paths. A mount does not see the renames of other

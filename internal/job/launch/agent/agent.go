@@ -364,6 +364,9 @@ func (a *agent) routes() http.Handler {
 	control.MethodWatch.Handle(mux, func(ctx context.Context, _ control.None) (control.None, error) {
 		return control.None{}, a.daemon.watch(ctx)
 	})
+	control.MethodRejoin.Handle(mux, func(ctx context.Context, timeout time.Duration) (control.None, error) {
+		return control.None{}, a.daemon.awaitRejoin(ctx, timeout)
+	})
 	control.MethodMount.Handle(mux, func(ctx context.Context, r control.MountRequest) (control.MountState, error) {
 		m, err := a.mount.start(ctx, r, a.daemon.listServers())
 		a.updateState(func(s *control.NodeState) { s.Mount = m })
@@ -435,8 +438,8 @@ func (a *agent) answerPing(ctx context.Context, r control.PingRequest) (reply co
 		r.LivenessPort.Host, _, _ = net.SplitHostPort(ctx.Value(control.PeerKey{}).(string))
 	}
 
-	reply.RestartsDaemon = a.daemon.crashed.Load() && !a.daemon.failed.Load()
-	reply.HasLostDaemon = a.daemon.lost.Load()
+	reply.HasCrashedDaemon = a.daemon.crashed.Load()
+	reply.RestartsDaemon = reply.HasCrashedDaemon && !a.daemon.failed.Load()
 
 	// A service's agent has no events or mount, so its ping only shows that the coordinator is alive.
 	changed, err := a.coordinator.Admit(r.LivenessPort)

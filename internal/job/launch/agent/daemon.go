@@ -41,7 +41,6 @@ type daemon struct {
 	ready        atomic.Bool // it has joined its cluster at some time
 	crashed      atomic.Bool // it has ended unexpectedly at some time
 	failed       atomic.Bool // it has exited, and is not restarted
-	lost         atomic.Bool // see [control.PingReply.HasLostDaemon]
 
 	// Set by reservePorts.
 	host, bindHost string
@@ -303,17 +302,17 @@ func (d *daemon) supervise(child *localcluster.Child) {
 	// The flag d.stopped ends the supervision, and not a context. restart tests it under the same lock as retire sets
 	// it, so no process can start after retire has returned the last one.
 	run := func() (err error) {
-		isRestart := child == nil
-		if isRestart {
+		if child == nil {
 			child, err = d.restart()
-			if err != nil {
-				d.lost.Store(true)
-			}
 			if child == nil {
 				return err
 			}
 		}
-		hasRejoined, err := d.awaitExit(child, isRestart)
+
+		// This blocks until the daemon exits. A stopped daemon would neither serve nor be restarted, so it is
+		// continued.
+		limitPauses(context.Background(), child.Process.Pid, child.Exited())
+		err = child.Wait()
 		child = nil
 
 		// A daemon that exits with an error before it was ever ready has a bad setting or disk. Restarts would only
@@ -324,12 +323,6 @@ func (d *daemon) supervise(child *localcluster.Child) {
 		cannotStart := !d.ready.Load() && exit != nil && exit.Exited()
 		if cannotStart || d.isStopped() {
 			return nil
-		}
-
-		// A crash alone is not a loss, since the restart hides it. But the job must not succeed without a node whose
-		// restarts end before they serve, whether they fail or are killed, as for lack of memory.
-		if isRestart && !hasRejoined {
-			d.lost.Store(true)
 		}
 
 		// Nothing has asked the daemon to stop, so even a clean exit needs a restart, and nil would end the
@@ -344,34 +337,33 @@ func (d *daemon) supervise(child *localcluster.Child) {
 		d.events.add(fmt.Sprintf("daemon ended unexpectedly (%v); restarting it. Its log is %s", err, d.node.LogFile()))
 	})
 	if err != nil {
-		d.lost.Store(true)
 		err = fmt.Errorf("daemon ended unexpectedly (%w); giving up after %d restarts", err, daemonRestarts.MaxRestarts)
 		d.events.add(localcluster.WithLog(err, d.node.LogFile()).Error())
 	}
 }
 
-// awaitExit returns the result of a daemon's process, and whether a restarted one has joined the cluster before that.
-// The daemon is no longer lost from the moment that it joins.
-func (d *daemon) awaitExit(child *localcluster.Child, isRestart bool) (hasRejoined bool, err error) {
-	// The probe ends before this returns, or a late answer could clear the flag after the caller has set it again.
-	var probe sync.WaitGroup
-	ctx, cancel := context.WithCancel(context.Background())
-	if isRestart {
-		probe.Go(func() {
-			hasRejoined = d.node.WaitReady(ctx, d.httpAddr(), false, d.isAlive) == nil
-			if hasRejoined {
-				d.lost.Store(false)
-			}
-		})
+// awaitRejoin waits until a daemon that has crashed serves its cluster again. It fails if the agent has given up on the
+// daemon, or timeout has passed.
+func (d *daemon) awaitRejoin(ctx context.Context, timeout time.Duration) error {
+	d.mu.Lock()
+	node := d.node
+	d.mu.Unlock()
+
+	// An agent that succeeds another may have failed to configure the daemon, which it has reported.
+	if node == nil {
+		return errNotBack
 	}
 
-	// This blocks until the daemon exits. A stopped daemon would neither serve nor be restarted, so it is continued.
-	limitPauses(context.Background(), child.Process.Pid, child.Exited())
-	err = child.Wait()
-	cancel()
-	probe.Wait()
-	return hasRejoined, err
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	if err := node.WaitReady(ctx, d.httpAddr(), false, d.isAlive); err != nil {
+		// The job's directories are about to be removed, and this log is the only trace of the cause.
+		return localcluster.WithLog(errNotBack, node.LogFile())
+	}
+	return nil
 }
+
+var errNotBack = errors.New("its daemon has not come back after a crash")
 
 // restart returns neither a process nor an error if the node is stopping.
 func (d *daemon) restart() (*localcluster.Child, error) {

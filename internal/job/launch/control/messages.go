@@ -38,8 +38,8 @@ type PingRequest struct {
 
 // PingReply has what the coordinator must know of a node even if it is lost in the next moment.
 type PingReply struct {
-	RestartsDaemon bool // the daemon has crashed at some time, and the agent has not given up on it
-	HasLostDaemon  bool // a restart of the daemon has ended without joining the cluster, and no later one has joined
+	HasCrashedDaemon bool // the daemon has crashed at some time, and may be running again
+	RestartsDaemon   bool // it has, and the agent has not given up on it
 
 	Events      []string // those after the request's cursor
 	Seen        EventCursor

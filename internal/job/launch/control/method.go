@@ -31,7 +31,8 @@ const (
 	MethodReach    Method[[]Route, []string]              = "/reach" // see TestRoutes
 	MethodEcho     Method[[]byte, Echo]                   = "/echo"
 	MethodStart    Method[StartRequest, StartReply]       = "/start"
-	MethodWatch    Method[None, None]                     = "/watch" // fails when the daemon has exited
+	MethodWatch    Method[None, None]                     = "/watch"  // fails when the daemon has exited
+	MethodRejoin   Method[time.Duration, None]            = "/rejoin" // fails unless a crashed daemon is back in time
 	MethodMount    Method[MountRequest, MountState]       = "/mount"
 	MethodStage    Method[transfer.Task, transfer.Result] = "/stage"
 	MethodProbe    Method[stage.SourcePlan, None]         = "/probe"
