@@ -48,8 +48,9 @@ func main() {
 	})
 	code := cli.Run(ctx, os.Args)
 
-	// A command can have either status without any signal, and must not end the user's script then. The second is that
-	// of a job whose start was canceled. It asks for another run, which a user who has pressed Ctrl-C does not want.
+	// A command can have either status without any signal, and must not end the user's script then. The second asks
+	// for another run, as after a canceled start. Ctrl-C at any time withdraws that request, as it does for
+	// --max-restarts.
 	hasHadCtrlC := len(interrupts) > 0 && process.IsFromKeyboard(os.Interrupt)
 	wasInterrupted := code == process.ExitSignalBase+int(syscall.SIGINT) || code == process.ExitInterrupted
 	if hasHadCtrlC && wasInterrupted {

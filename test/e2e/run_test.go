@@ -281,6 +281,38 @@ sys.exit(status != -signal.SIGINT or os.path.exists("continued"))
 	j.run(0, "/usr/bin/python3 terminal.py")
 }
 
+// The status 143 gives the processes that the command has left a grace period, in which signals are forwarded too.
+func TestRunDoesNotDoubleCtrlCForLeftovers(t *testing.T) {
+	j := newLocalJob(t)
+	mustSucceed(t, os.WriteFile(j.dir+"/command.py", []byte(`
+import os, signal, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+command = os.getpid()
+if os.fork() != 0:
+    os._exit(143)
+while os.getppid() == command:
+    time.sleep(0.01)
+time.sleep(0.2)  # an earlier Ctrl-C could arrive before the job knows of the exit, and would prove nothing
+open("started", "w").close()
+signal.sigwait([signal.SIGINT])
+result = "twice" if signal.sigtimedwait([signal.SIGINT], 0.5) else "once"
+with open("result", "w") as f:
+    f.write(result)
+`), 0o600))
+	mustSucceed(t, os.WriteFile(j.dir+"/terminal.py", []byte(`
+import os, pty, time
+job, terminal = pty.fork()
+if job == 0:
+    os.execvp("benchfs", ["benchfs", "run", "--grace", "1m", "--", "/usr/bin/python3", "command.py"])
+while not os.path.exists("started"):
+    time.sleep(0.01)
+os.write(terminal, b"\x03")
+os.waitpid(job, 0)
+`), 0o600))
+	j.run(0, "/usr/bin/python3 terminal.py")
+	j.expect("result", "once")
+}
+
 // In the foreground of a terminal, neither the status 130 nor another signal stands for Ctrl-C.
 func TestRunDoesNotTakeTerminationForCtrlC(t *testing.T) {
 	j := newLocalJob(t)
@@ -391,6 +423,8 @@ func TestRunSurvivesDaemonCrash(t *testing.T) {
 // The command does not need the node, and succeeds. The job does so only if the node has come back.
 func TestRunCountsDaemonThatCannotRestartAsLost(t *testing.T) {
 	const (
+		notBack = "node2: its daemon has not come back after a crash"
+
 		breakRestart = `echo broken >$config; kill -9 $(pgrep -f "$config")
 			until grep -q "unexpectedly (exit status" log; do sleep 0.1; done`
 
@@ -408,22 +442,21 @@ func TestRunCountsDaemonThatCannotRestartAsLost(t *testing.T) {
 			until grep -q "another has taken its place" log; do sleep 0.1; done`
 	)
 	for name, tt := range map[string]struct {
-		fault  string
-		status int
+		fault   string
+		status  int
+		message string
 	}{
-		"fails":      {breakRestart, interrupted},
-		"hangs":      {hangRestart, interrupted},
-		"is killed":  {hangRestart + killRestart, interrupted},
-		"new agent":  {killAgent, interrupted},
-		"comes back": {breakRestart + repair, 0},
+		"fails":      {breakRestart, interrupted, notBack + "\nLast lines of"},
+		"hangs":      {hangRestart, interrupted, notBack},
+		"is killed":  {hangRestart + killRestart, interrupted, notBack},
+		"new agent":  {killAgent, interrupted, notBack},
+		"comes back": {breakRestart + repair, 0, "restarting it"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			j := newLocalJob(t)
 			j.run(tt.status, `benchfs run --nodes 3 --replicas 2 -- sh -ec '
 				config=$(echo $TMPDIR/*/node2/data.toml); mv $config $config.good; `+tt.fault+`'`)
-			if tt.status != 0 {
-				j.expect("log", "node2: its daemon has not come back")
-			}
+			j.expect("log", tt.message)
 		})
 	}
 }

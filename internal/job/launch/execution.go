@@ -185,7 +185,7 @@ func (e *execution) finish(ctx context.Context, s *finalizer, record jobreport.J
 	o := e.outputs
 	g := o.g
 	profiles, salvageable, stageErr := s.saveResults(ctx, o)
-	i.lostNode = s.hasLostNode() || j.instances != nil && j.instances.HasLostInstance()
+	i.lostNode = j.instances != nil && j.instances.HasLostInstance() || s.hasLostNode(o.terminated.Load())
 	i.lostDestination = o.isSuperseded()
 	o.close(salvageable)
 	record.Profiles = profiles

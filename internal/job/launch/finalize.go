@@ -40,8 +40,8 @@ const (
 	degradedTimeout = 12 * time.Second
 
 	// rejoinTimeout is how long after stage-out a crashed daemon may still take to come back. A restart usually takes
-	// about a second. The results are saved by then, but the scheduler may be about to kill the job.
-	rejoinTimeout = timing.SchedulerGrace / 3
+	// about a second. With much less, a busy host would make a complete job ask for another run.
+	rejoinTimeout = 10 * time.Second
 )
 
 // ending is what a coordinator learns about a node at the end of the command.
@@ -209,8 +209,9 @@ func (s *finalizer) finalizeNode(ctx context.Context, n *node) (control.Finalize
 }
 
 // hasLostNode reports whether a mount has ended before its final commit, a node has not answered since the command has
-// ended, or a crashed daemon does not come back. It can wait up to rejoinTimeout for the last. It must follow finalize.
-func (s *finalizer) hasLostNode() bool {
+// ended, or a crashed daemon does not come back. It can wait up to rejoinTimeout for the last. isTerminated says that
+// the job has been told to end. It must follow finalize.
+func (s *finalizer) hasLostNode(isTerminated bool) bool {
 	isLost := func(n *node) bool {
 		e := s.endings[n]
 		isUnreachable := errors.Is(e.err, errNodeLost) || e.silent && n.isLost()
@@ -220,13 +221,19 @@ func (s *finalizer) hasLostNode() bool {
 		return true
 	}
 
+	// After a termination signal, SIGKILL is near, and the cleanup has yet to run.
+	timeout := rejoinTimeout
+	if isTerminated {
+		timeout = timing.InspectTimeout
+	}
+
 	// A crash alone is not a loss, since a restart hides it. But a restart can fail, be killed for lack of memory, or
 	// hang on a broken disk. Only the daemon's own answer tells all of those from a success, so it is asked now.
 	err := visitAll(s.g.nodes, requestTimeout, func(ctx context.Context, n *node) error {
 		if !n.getLastPing().HasCrashedDaemon {
 			return nil
 		}
-		_, err := retryCall(ctx, n, control.MethodRejoin, rejoinTimeout)
+		_, err := retryCall(ctx, n, control.MethodRejoin, timeout)
 		return err
 	})
 	if err != nil {

@@ -92,7 +92,7 @@ func (d *Descendants) awaitCommand() (r exitReport) {
 
 // awaitOrKill gives the descendants of a stopped command the rest of the grace period. Signals are still forwarded,
 // since the command may have died of its own SIGTERM before this process got one. Each stop signal is announced to
-// onStop.
+// onStop, unless it comes from the keyboard.
 func (d *Descendants) awaitOrKill(deadline time.Time, signals <-chan os.Signal, onStop func()) {
 	for expired := time.After(time.Until(deadline)); ; {
 		select {
