@@ -52,7 +52,7 @@ func main() {
 	// for another run, as after a canceled start. Ctrl-C at any time withdraws that request, as it does for
 	// --max-restarts.
 	hasHadCtrlC := len(interrupts) > 0 && process.IsFromKeyboard(os.Interrupt)
-	wasInterrupted := code == process.ExitSignalBase+int(syscall.SIGINT) || code == process.ExitInterrupted
+	wasInterrupted := code == process.ExitKeyboard || code == process.ExitInterrupted
 	if hasHadCtrlC && wasInterrupted {
 		dieOfInterrupt()
 	}

@@ -178,6 +178,16 @@ func TestRunPerNodeForwardsTerminationAfterInterrupt(t *testing.T) {
 	j.home.expect("saved", "saved")
 }
 
+// Only rank 0 knows why the job has failed, and the other instances must say where to look.
+func TestRunPerNodeLosesDaemon(t *testing.T) {
+	j := newPerNodeJob(t)
+	j.startAll(byDirectory + `--replicas 2 -- sh -ec '[ $NODE_RANK = 2 ] || exit 0
+		config=$(echo $SCRATCH/*/rank2/data.toml); echo broken >$config; kill -9 $(pgrep -f "$config")
+		until grep -q "^benchfsd: .*data.toml" ${config%.toml}/benchfsd.log; do sleep 0.1; done'`)
+	j.expectExit(interrupted, "rank2: its daemon has not come back", 0)
+	j.expectExit(interrupted, "the job has failed: rank 0 has printed the reason", 1, 2)
+}
+
 // Interrupts that were meant for the command do not abort stage-out.
 func TestRunPerNodeSavesAfterInterrupts(t *testing.T) {
 	j := newPerNodeJob(t)

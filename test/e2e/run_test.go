@@ -263,6 +263,29 @@ sys.exit(status != -signal.SIGINT or os.path.exists("continued"))
 	j.expect("status", "130") // the status alone is not a signal
 }
 
+// The job would wait for the process that its command has left, and save the results afterwards.
+func TestRunAbortedByCtrlCKeepsDataAndEndsTheScript(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	mustSucceed(t, os.WriteFile(j.dir+"/terminal.py", []byte(`
+import os, pty, signal, sys, time
+open("log", "a").close()
+shell, terminal = pty.fork()
+if shell == 0:
+    job = "benchfs run --mount fs --stage-out out --linger 10m -- sh -ec 'echo result >fs/r; sleep 600 &' >>log 2>&1"
+    os.execvp("bash", ["bash", "-ec", job + " || true; : >continued"])
+for message in "waiting up to", "interrupt again":
+    while message not in open("log").read():
+        time.sleep(0.01)
+    os.write(terminal, b"\x03")
+status = os.waitstatus_to_exitcode(os.waitpid(shell, 0)[1])
+sys.exit(status != -signal.SIGINT or os.path.exists("continued"))
+`), 0o600))
+	j.run(0, "/usr/bin/python3 terminal.py")
+	j.run(0, j.findSalvageCommand())
+	j.expect("out/r", "result")
+}
+
 // The job never gets past its start, since it waits for a second instance.
 func TestRunLetsCtrlCEndAScriptThatRetries(t *testing.T) {
 	j := newLocalJob(t)

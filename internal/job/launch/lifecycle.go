@@ -165,6 +165,11 @@ func (l *lifecycle) end(i incidents) int {
 	case l.stoppedBy == bySignal && l.exitCode == 0:
 		return process.ExitInterrupted
 	}
+
+	// The user has aborted stage-out. With any other status, a shell would continue its script.
+	if l.exitCode == 0 && i.failed && l.interrupts > 1 {
+		return process.ExitKeyboard
+	}
 	if l.exitCode == 0 && (i.failed || i.lostDestination) {
 		return 1
 	}

@@ -16,6 +16,7 @@ const (
 	ExitNotExecutable = 126
 	ExitNotFound      = 127
 	ExitSignalBase    = 128
+	ExitKeyboard      = ExitSignalBase + int(syscall.SIGINT)
 	ExitTerminated    = ExitSignalBase + int(syscall.SIGTERM)
 )
 

@@ -141,7 +141,9 @@ func (c *Config) lead(ctx context.Context, r *rendezvous, a *participant, report
 
 	// The error is printed before any instance exits, since the scheduler may then kill this one.
 	report(err)
-	result := outcome{Code: code}
+
+	// Some failures have no error, such as that of a job whose results are complete but which has lost a daemon.
+	result := outcome{Code: code, Reason: "rank 0 has printed the reason"}
 	cause := context.Cause(m.ending)
 	if err != nil && (code == 0 || cause == nil) {
 		result.Code = cmp.Or(code, 1)
