@@ -240,39 +240,36 @@ func (q *splitQuery) Close() {
 	}
 }
 
-// Cancel implements promql.Query.
-func (q *splitQuery) Cancel() {
-	for _, part := range q.parts {
-		part.Cancel()
-	}
-}
-
 // Exec implements promql.Query.
 func (q *splitQuery) Exec(ctx context.Context) *promql.Result {
+	// One failure decides the result, so the other parts need not finish. They are stopped through their context,
+	// because a part's Cancel races with the start of its Exec, and is lost if it comes first.
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+
+	all := &promql.Result{}
 	results := make([]*promql.Result, len(q.parts))
+	var firstFailure sync.Once
 	var wg sync.WaitGroup
 	for i, part := range q.parts {
 		wg.Go(func() {
 			results[i] = part.Exec(ctx)
-
-			// One failure decides the result, so the other parts need not finish.
-			if results[i].Err != nil {
-				q.Cancel()
+			if results[i].Err == nil {
+				return
 			}
+
+			// Later errors may only be the effect of the cancellation.
+			firstFailure.Do(func() {
+				all.Err = results[i].Err
+				cancel()
+			})
 		})
 	}
 	wg.Wait()
 
 	// Go through the parts in time order, which keeps each series' points sorted.
-	all := &promql.Result{}
 	var whole promql.Matrix
 	for _, r := range results {
-		// A part may have been canceled only because another one failed, so any other error replaces a
-		// cancellation.
-		var canceled promql.ErrQueryCanceled
-		if r.Err != nil && (all.Err == nil || errors.As(all.Err, &canceled)) {
-			all.Err = r.Err
-		}
 		all.Warnings.Merge(r.Warnings)
 		if part, ok := r.Value.(promql.Matrix); ok {
 			whole = concatMatrices(whole, part)

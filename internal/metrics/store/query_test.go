@@ -2,12 +2,15 @@ package store
 
 import (
 	"context"
+	"errors"
 	"net/http"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/prometheus/prompb"
+	"github.com/prometheus/prometheus/promql"
 )
 
 // TestSplitQueryMatchesUnsplit compares range query results with and without splitting.
@@ -50,6 +53,31 @@ func TestSplitQueryMatchesUnsplit(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+}
+
+// scriptedPart is a part of a split query that fails with err, or else runs until it is canceled.
+type scriptedPart struct {
+	promql.Query
+	err error
+}
+
+func (p scriptedPart) Exec(ctx context.Context) *promql.Result {
+	if p.err != nil {
+		return &promql.Result{Err: p.err}
+	}
+	<-ctx.Done()
+	return &promql.Result{Err: ctx.Err()}
+}
+
+func TestFailedPartStopsSplitQuery(t *testing.T) {
+	// A part that is never canceled is a deadlock, which synctest reports.
+	synctest.Test(t, func(t *testing.T) {
+		want := errors.New("corrupt chunk")
+		q := splitQuery{parts: []promql.Query{scriptedPart{}, scriptedPart{err: want}, scriptedPart{}}}
+		if got := q.Exec(t.Context()).Err; got != want {
+			t.Errorf("error %v, want %v", got, want)
+		}
+	})
 }
 
 // TestResponseSizeLimit requests results above and below MaxResponseBytes.
