@@ -54,6 +54,9 @@ func main() {
 	hasHadCtrlC := len(interrupts) > 0 && process.IsFromKeyboard(os.Interrupt)
 	wasInterrupted := code == process.ExitKeyboard || code == process.ExitInterrupted
 	if hasHadCtrlC && wasInterrupted {
+		if code == process.ExitInterrupted {
+			fmt.Fprintf(os.Stderr, "benchfs: you pressed Ctrl-C, so the job ends by SIGINT, not with status %d\n", code)
+		}
 		dieOfInterrupt()
 	}
 	os.Exit(code)

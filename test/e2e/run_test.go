@@ -302,6 +302,7 @@ status = os.waitstatus_to_exitcode(os.waitpid(shell, 0)[1])
 sys.exit(status != -signal.SIGINT or os.path.exists("continued"))
 `), 0o600))
 	j.run(0, "/usr/bin/python3 terminal.py")
+	j.expect("job.log", "ends by SIGINT, not with status 75")
 }
 
 // The status 143 gives the processes that the command has left a grace period, in which signals are forwarded too.
@@ -465,23 +466,38 @@ func TestRunCountsDaemonThatCannotRestartAsLost(t *testing.T) {
 			until grep -q "another has taken its place" log; do sleep 0.1; done`
 	)
 	for name, tt := range map[string]struct {
-		fault   string
-		status  int
-		message string
+		fault    string
+		status   int
+		messages []string
 	}{
-		"fails":      {breakRestart, interrupted, notBack + "\nLast lines of"},
-		"hangs":      {hangRestart, interrupted, notBack},
-		"is killed":  {hangRestart + killRestart, interrupted, notBack},
-		"new agent":  {killAgent, interrupted, notBack},
-		"comes back": {breakRestart + repair, 0, "restarting it"},
+		"fails":      {breakRestart, interrupted, []string{notBack, "\nLast lines of"}},
+		"hangs":      {hangRestart, interrupted, []string{notBack, "/readyz"}},
+		"is killed":  {hangRestart + killRestart, interrupted, []string{notBack}},
+		"new agent":  {killAgent, interrupted, []string{notBack}},
+		"comes back": {breakRestart + repair, 0, []string{"restarting it"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			j := newLocalJob(t)
 			j.run(tt.status, `benchfs run --nodes 3 --replicas 2 -- sh -ec '
 				config=$(echo $TMPDIR/*/node2/data.toml); mv $config $config.good; `+tt.fault+`'`)
-			j.expect("log", tt.message)
+			for _, message := range tt.messages {
+				j.expect("log", message)
+			}
 		})
 	}
+}
+
+// The grace period has ended before the job asks for the crashed daemon. That must not make the daemon count as lost.
+func TestRunAsksCrashedDaemonAfterGracePeriod(t *testing.T) {
+	j := newLocalJob(t)
+	j.start(`benchfs run --nodes 3 --replicas 2 --grace 1ms -- sh -ec 'trap "" TERM
+		kill -9 $(pgrep -f "$(echo $TMPDIR/*/node2/data.toml)")
+		until grep -q "restarting it" log; do sleep 0.1; done
+		until [ $(grep -c "msg.:.ready" $TMPDIR/*/node2/data/benchfsd.log) -ge 2 ]; do sleep 0.1; done
+		echo started; exec sleep 600'`)
+	j.awaitOutput("started")
+	_ = j.cmd.Process.Signal(syscall.SIGTERM)
+	j.wait(128 + int(syscall.SIGKILL))
 }
 
 // One node does not return, and the others have new addresses.

@@ -24,7 +24,7 @@ type execution struct {
 	salvage    control.SalvageAdvice
 	leftovers  *process.Descendants // of the command; nil if instances run it, since those kill their own
 
-	endWait context.CancelFunc // for the processes that the command has left
+	endWait context.CancelFunc // for the processes that the command has left, and for crashed daemons
 	abort   context.CancelFunc
 
 	// mu guards life. It is held during the actions too, so that no caller returns before they are complete. The
@@ -88,7 +88,7 @@ func (e *execution) run(signals <-chan os.Signal) (status int, _ error) {
 	e.update(func(l *lifecycle) { l.beginSaving(hasWaited) })
 	e.background.finish(finishing, &record)
 
-	happened, finishErr := e.finish(finishing, s, record)
+	happened, finishErr := e.finish(finishing, waiting, s, record)
 	err := errors.Join(commandErr, finishErr)
 	happened.failed = err != nil
 	happened.evicted = j.instances != nil && j.instances.HasSignaledInstance()
@@ -139,8 +139,8 @@ func (e *execution) stop() {
 	e.apply(func(l *lifecycle) actions { return l.stop(reason) })
 }
 
-// beginGrace cuts the wait for leftover processes down to the grace period, hurries the drain, and prints the way to
-// salvage while that is still possible.
+// beginGrace cuts the waits for leftover processes and crashed daemons down to the grace period, hurries the drain, and
+// prints the way to salvage while that is still possible.
 func (e *execution) beginGrace() {
 	o := e.outputs
 	time.AfterFunc(e.job.Grace, e.endWait)
@@ -179,13 +179,14 @@ func (e *execution) watchSignals(ctx context.Context, signals <-chan os.Signal) 
 	}
 }
 
-// finish stages out, reports and stops the cluster. Stage-out precedes the report because time may be short.
-func (e *execution) finish(ctx context.Context, s *finalizer, record jobreport.Job) (i incidents, err error) {
+// finish stages out, reports and stops the cluster. Stage-out precedes the report because time may be short. ctx
+// ends if the user aborts. waiting also ends with the grace period, and cuts short only the wait for a crashed daemon.
+func (e *execution) finish(ctx, waiting context.Context, s *finalizer, record jobreport.Job) (i incidents, err error) {
 	j := e.job
 	o := e.outputs
 	g := o.g
 	profiles, salvageable, stageErr := s.saveResults(ctx, o)
-	i.lostNode = j.instances != nil && j.instances.HasLostInstance() || s.hasLostNode(o.terminated.Load())
+	i.lostNode = j.instances != nil && j.instances.HasLostInstance() || s.hasLostNode(waiting)
 	i.lostDestination = o.isSuperseded()
 	o.close(salvageable)
 	record.Profiles = profiles

@@ -12,6 +12,7 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/job/filetree"
@@ -39,9 +40,10 @@ const (
 	// Slurm's usual 30 s before SIGKILL for saving what survives.
 	degradedTimeout = 12 * time.Second
 
-	// rejoinTimeout is how long after stage-out a crashed daemon may still take to come back. A restart usually takes
-	// about a second. With much less, a busy host would make a complete job ask for another run.
-	rejoinTimeout = 10 * time.Second
+	// rejoinTimeout is how long after stage-out a crashed daemon may still take to come back. A restart that hangs
+	// produces no event, so only time can end that wait. With much less, a busy host would make a complete job ask for
+	// another run. With much more, a scheduler's SIGKILL could come before the cleanup.
+	rejoinTimeout = timing.SchedulerGrace / 3
 )
 
 // ending is what a coordinator learns about a node at the end of the command.
@@ -209,9 +211,9 @@ func (s *finalizer) finalizeNode(ctx context.Context, n *node) (control.Finalize
 }
 
 // hasLostNode reports whether a mount has ended before its final commit, a node has not answered since the command has
-// ended, or a crashed daemon does not come back. It can wait up to rejoinTimeout for the last. isTerminated says that
-// the job has been told to end. It must follow finalize.
-func (s *finalizer) hasLostNode(isTerminated bool) bool {
+// ended, or a crashed daemon does not come back. It waits for such a daemon until rejoinTimeout has passed or waiting
+// has ended. It must follow finalize.
+func (s *finalizer) hasLostNode(waiting context.Context) bool {
 	isLost := func(n *node) bool {
 		e := s.endings[n]
 		isUnreachable := errors.Is(e.err, errNodeLost) || e.silent && n.isLost()
@@ -221,11 +223,8 @@ func (s *finalizer) hasLostNode(isTerminated bool) bool {
 		return true
 	}
 
-	// After a termination signal, SIGKILL is near, and the cleanup has yet to run.
-	timeout := rejoinTimeout
-	if isTerminated {
-		timeout = timing.InspectTimeout
-	}
+	waiting, cancel := context.WithTimeout(waiting, rejoinTimeout)
+	defer cancel()
 
 	// A crash alone is not a loss, since a restart hides it. But a restart can fail, be killed for lack of memory, or
 	// hang on a broken disk. Only the daemon's own answer tells all of those from a success, so it is asked now.
@@ -233,8 +232,14 @@ func (s *finalizer) hasLostNode(isTerminated bool) bool {
 		if !n.getLastPing().HasCrashedDaemon {
 			return nil
 		}
-		_, err := retryCall(ctx, n, control.MethodRejoin, timeout)
-		return err
+
+		// The requests do not use waiting. A long stage-out can outlast it, and a daemon that is back must count then.
+		for {
+			_, err := retryCall(ctx, n, control.MethodRejoin, control.None{})
+			if !errors.As(err, new(control.RefusedError)) || !backoff.Sleep(waiting, timing.PollInterval) {
+				return err
+			}
+		}
 	})
 	if err != nil {
 		s.g.log.Print(err)

@@ -364,8 +364,8 @@ func (a *agent) routes() http.Handler {
 	control.MethodWatch.Handle(mux, func(ctx context.Context, _ control.None) (control.None, error) {
 		return control.None{}, a.daemon.watch(ctx)
 	})
-	control.MethodRejoin.Handle(mux, func(ctx context.Context, timeout time.Duration) (control.None, error) {
-		return control.None{}, a.daemon.awaitRejoin(ctx, timeout)
+	control.MethodRejoin.Handle(mux, func(ctx context.Context, _ control.None) (control.None, error) {
+		return control.None{}, a.daemon.checkRejoined(ctx)
 	})
 	control.MethodMount.Handle(mux, func(ctx context.Context, r control.MountRequest) (control.MountState, error) {
 		m, err := a.mount.start(ctx, r, a.daemon.listServers())

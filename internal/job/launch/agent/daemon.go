@@ -342,9 +342,8 @@ func (d *daemon) supervise(child *localcluster.Child) {
 	}
 }
 
-// awaitRejoin waits until a daemon that has crashed serves its cluster again. It fails if the agent has given up on the
-// daemon, or timeout has passed.
-func (d *daemon) awaitRejoin(ctx context.Context, timeout time.Duration) error {
+// checkRejoined fails unless a daemon that has crashed serves its cluster again. The caller may ask again.
+func (d *daemon) checkRejoined(ctx context.Context) error {
 	d.mu.Lock()
 	node := d.node
 	d.mu.Unlock()
@@ -354,11 +353,11 @@ func (d *daemon) awaitRejoin(ctx context.Context, timeout time.Duration) error {
 		return errNotBack
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	ctx, cancel := context.WithTimeout(ctx, timing.InspectTimeout)
 	defer cancel()
 	if err := node.WaitReady(ctx, d.httpAddr(), false, d.isAlive); err != nil {
 		// The job's directories are about to be removed, and this log is the only trace of the cause.
-		return localcluster.WithLog(errNotBack, node.LogFile())
+		return localcluster.WithLog(fmt.Errorf("%w (%v)", errNotBack, err), node.LogFile())
 	}
 	return nil
 }

@@ -32,7 +32,7 @@ const (
 	MethodEcho     Method[[]byte, Echo]                   = "/echo"
 	MethodStart    Method[StartRequest, StartReply]       = "/start"
 	MethodWatch    Method[None, None]                     = "/watch"  // fails when the daemon has exited
-	MethodRejoin   Method[time.Duration, None]            = "/rejoin" // fails unless a crashed daemon is back in time
+	MethodRejoin   Method[None, None]                     = "/rejoin" // fails unless a crashed daemon is back
 	MethodMount    Method[MountRequest, MountState]       = "/mount"
 	MethodStage    Method[transfer.Task, transfer.Result] = "/stage"
 	MethodProbe    Method[stage.SourcePlan, None]         = "/probe"
