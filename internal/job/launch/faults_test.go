@@ -32,6 +32,9 @@ type fakeAgent struct {
 	events    []string
 	usage     control.Usage
 	finalized control.FinalizeResult
+
+	daemonBackAt time.Time // unless it is zero, the daemon has crashed
+	hasGivenUp   bool      // on that daemon
 }
 
 func (a *fakeAgent) RoundTrip(r *http.Request) (*http.Response, error) {
@@ -48,14 +51,22 @@ func (a *fakeAgent) RoundTrip(r *http.Request) (*http.Response, error) {
 	if r.URL.Path == string(control.MethodStop) {
 		a.exited.Store(true)
 	}
+	w := httptest.NewRecorder()
+	if r.URL.Path == string(control.MethodRejoin) && time.Now().Before(a.daemonBackAt) {
+		http.Error(w, "not back", http.StatusInternalServerError)
+		return w.Result(), nil
+	}
 	var ping control.PingRequest
 	_ = json.NewDecoder(r.Body).Decode(&ping) // other requests leave it empty
-	w := httptest.NewRecorder()
+	hasCrashedDaemon := !a.daemonBackAt.IsZero()
 	err := json.NewEncoder(w).Encode(map[string]any{
 		string(control.MethodInspect): a.usage, string(control.MethodFinalize): a.finalized,
 		string(control.MethodPing): control.PingReply{
 			Uncommitted: []string{"/out/recent"},
 			Events:      a.events[ping.Seen.Count:], Seen: control.EventCursor{Count: len(a.events)},
+
+			HasCrashedDaemon: hasCrashedDaemon,
+			RestartsDaemon:   hasCrashedDaemon && !a.hasGivenUp,
 		},
 	}[r.URL.Path])
 	return w.Result(), err
@@ -100,6 +111,38 @@ func TestDeadNodeDoesNotStallTheEnd(t *testing.T) {
 			t.Errorf("after %v: %+v, want both mounts unconfirmed, and the dead one's file", time.Since(start), v)
 		}
 	})
+}
+
+func TestWaitForCrashedDaemon(t *testing.T) {
+	const never = time.Hour
+	for _, tt := range []struct {
+		name                string
+		backAfter, graceEnd time.Duration
+		hasGivenUp          bool
+		wantLost            bool
+		wantWait            time.Duration
+	}{
+		{"comes back", 3 * time.Second, never, false, false, 3 * time.Second},
+		{"hangs", never, never, false, true, rejoinTimeout},
+		{"hangs until the grace period ends", never, 3 * time.Second, false, true, 3 * time.Second},
+		{"is back after the grace period", 0, 0, false, false, 0},
+		{"is given up", never, never, true, true, 0},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				start := time.Now()
+				g := attachFakes(t, &fakeAgent{daemonBackAt: start.Add(tt.backAfter), hasGivenUp: tt.hasGivenUp})
+				waiting, cancel := context.WithTimeout(t.Context(), tt.graceEnd)
+				defer cancel()
+
+				isLost := newFinalizer(g, nil).hasLostNode(waiting)
+				waited := time.Since(start).Round(time.Second)
+				if isLost != tt.wantLost || waited != tt.wantWait {
+					t.Errorf("lost: %t after %v, want %t after %v", isLost, waited, tt.wantLost, tt.wantWait)
+				}
+			})
+		})
+	}
 }
 
 func TestClusterIsGivenUpOnlyIfItsQuorumCannotReturn(t *testing.T) {

@@ -236,7 +236,8 @@ func (s *finalizer) hasLostNode(waiting context.Context) bool {
 		// The requests do not use waiting. A long stage-out can outlast it, and a daemon that is back must count then.
 		for {
 			_, err := retryCall(ctx, n, control.MethodRejoin, control.None{})
-			if !errors.As(err, new(control.RefusedError)) || !backoff.Sleep(waiting, timing.PollInterval) {
+			mayReturn := errors.As(err, new(control.RefusedError)) && n.getLastPing().RestartsDaemon
+			if !mayReturn || !backoff.Sleep(waiting, timing.PollInterval) {
 				return err
 			}
 		}

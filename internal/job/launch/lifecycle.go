@@ -166,8 +166,8 @@ func (l *lifecycle) end(i incidents) int {
 		return process.ExitInterrupted
 	}
 
-	// The user has aborted stage-out. With any other status, a shell would continue its script.
-	if l.exitCode == 0 && i.failed && l.interrupts > 1 {
+	// The user has aborted stage-out. With any other status, even the command's own, a shell would continue its script.
+	if i.failed && l.interrupts > 1 {
 		return process.ExitKeyboard
 	}
 	if l.exitCode == 0 && (i.failed || i.lostDestination) {

@@ -53,6 +53,34 @@ func TestExitStatus(t *testing.T) {
 	}
 }
 
+func TestAbortedStageOutGivesStatusOfCtrlC(t *testing.T) {
+	for _, tt := range []struct {
+		name       string
+		code       int
+		interrupts int
+		failed     bool
+		want       int
+	}{
+		{"aborted", 0, 2, true, process.ExitKeyboard},
+		{"aborted after a failed command", 7, 2, true, process.ExitKeyboard},
+		{"too late to abort", 0, 2, false, 0},
+		{"failed by itself", 0, 1, true, 1},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			l := lifecycle{hasCommand: true}
+			l.startCommand()
+			l.endCommand(tt.code, 0)
+			l.beginSaving(false)
+			for range tt.interrupts {
+				l.interrupt()
+			}
+			if got := l.end(incidents{failed: tt.failed}); got != tt.want {
+				t.Errorf("status %d, want %d", got, tt.want)
+			}
+		})
+	}
+}
+
 // Signals and faults arrive in any number, in any phase.
 func TestLifecycleUnderAnyEvents(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {

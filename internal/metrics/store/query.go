@@ -177,7 +177,8 @@ const splitSteps = 30
 const maxParts = 8
 
 // splitQuery runs a range query as consecutive time ranges, one per CPU, because the engine is
-// single-threaded per query. Steps are independent, so the result is unchanged.
+// single-threaded per query. Steps are independent, so the result is unchanged. To stop all parts, cancel the context
+// that was given to Exec. The method Cancel reaches only the first part.
 type splitQuery struct {
 	promql.Query // the first part; provides the remaining methods
 	parts        []promql.Query

@@ -342,7 +342,8 @@ func (d *daemon) supervise(child *localcluster.Child) {
 	}
 }
 
-// checkRejoined fails unless a daemon that has crashed serves its cluster again. The caller may ask again.
+// checkRejoined fails unless a daemon that has crashed serves its cluster again within
+// [timing.InspectTimeout]. That is all the time that the daemon gets if the job's grace period is already over.
 func (d *daemon) checkRejoined(ctx context.Context) error {
 	d.mu.Lock()
 	node := d.node

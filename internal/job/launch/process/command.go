@@ -16,7 +16,7 @@ const (
 	ExitNotExecutable = 126
 	ExitNotFound      = 127
 	ExitSignalBase    = 128
-	ExitKeyboard      = ExitSignalBase + int(syscall.SIGINT)
+	ExitKeyboard      = ExitSignalBase + int(syscall.SIGINT) // Ctrl-C, unlike ExitInterrupted
 	ExitTerminated    = ExitSignalBase + int(syscall.SIGTERM)
 )
 
