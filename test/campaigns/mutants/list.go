@@ -668,6 +668,16 @@ var mutants = []mutant{
 		"./test/integration/posix", "TestUnconfirmedTruncationFailsRead",
 	},
 	{
+		"a short read of a later page overtakes an answered one", "internal/mount/fusefs/kcache/io.go",
+		"mustWait = ok && p.mayOvertake(end, now)", "mustWait = false",
+		"./internal/mount/fusefs/kcache", "TestConcurrentRequestsAfterDiscardedSize",
+	},
+	{
+		"a size that a short read has overtaken counts as applied", "internal/mount/fusefs/kcache/pages.go",
+		"p.isDisturbed(r.began) || p.isOvertaken(r, size) ||", "p.isDisturbed(r.began) ||",
+		"./internal/mount/fusefs/kcache", "TestConcurrentRequestsAfterDiscardedSize",
+	},
+	{
 		"a size that the kernel ignores counts as reported", "internal/mount/fusefs/kcache/size.go",
 		"n.pages.size.frozen = true", "",
 		"./test/integration/posix", "TestCachedReadDuringOwnTruncation",

@@ -65,15 +65,25 @@ func (n *Inode) admitPadding(r Request, end int64) (ok bool) {
 		n.conn.sleepUntil(settled.size.settledAt)
 	}
 
-	// A smaller size that was reported during the wait may not have been applied either. So the read must also
-	// reach the size from before the wait.
-	n.editPages(func(p *pageState, now instant) {
-		ok = end >= settled.size.reported && p.mayPad(r, end)
-		if ok {
-			p.recordPadding(r.tid, end, now)
+	// Reads that have waited wake up together. So the test for another read is made in the same step as the decision.
+	// The loop ends because only a read of an earlier page renews the hold. That page then stays cached until an
+	// eviction, which waits for the same hold.
+	for {
+		var mustWait bool
+		n.editPages(func(p *pageState, now instant) {
+			// A smaller size that was reported during a wait may not have been applied either. So the read must also
+			// reach the size from before the waits.
+			ok = end >= settled.size.reported && p.mayPad(r, end)
+			mustWait = ok && p.mayOvertake(end, now)
+			if ok && !mustWait {
+				p.recordPadding(r.tid, end, now)
+			}
+		})
+		if !mustWait {
+			return ok
 		}
-	})
-	return ok
+		n.conn.sleepUntil(n.copyPages().holds.notifications)
+	}
 }
 
 // Write describes a write other than a writeback.

@@ -95,7 +95,7 @@ type contentState struct {
 type holds struct {
 	writers       instant // responses to writes; see Inode.awaitWriterHold
 	readers       instant // the getattr of a read or seek; see Inode.awaitReadersTurn
-	notifications instant // evictions and stores; see Inode.notify
+	notifications instant // evictions, stores and short reads of later pages; see Inode.notify and mayOvertake
 }
 
 // recentThreads holds the last two different threads that received a response, the latest first. Two suffice to tell
@@ -205,7 +205,7 @@ func (p *pageState) report(r Request, size int64, isOpen bool, now instant) {
 	// This response is another chance to lower i_size. It ends the uncertainty unless it is disturbed as well, or the
 	// size has fallen further.
 	if p.shrink.uncertain {
-		p.shrink.uncertain = p.isDisturbed(r.began) || size < p.size.reported
+		p.shrink.uncertain = p.isDisturbed(r.began) || p.isOvertaken(r, size) || size < p.size.reported
 		p.size.settledAt = now + grace
 	}
 
@@ -359,10 +359,19 @@ func (p *pageState) mayPad(r Request, end int64) bool {
 	// page faults send no getattr that would end the uncertainty, so it must not fail them long afterwards.
 	uncertain := p.isDisturbed(r.began) && r.began < p.holds.writers+activeTime
 
-	// A concurrent short read of a later page lowers i_size only to its own end, and thereby disturbs this one.
-	overtaken := r.began < p.holds.notifications && end < p.padding.from
+	return end >= p.size.highest() && !uncertain && !p.isOvertaken(r, end)
+}
 
-	return end >= p.size.highest() && !uncertain && !overtaken
+// isOvertaken reports whether the kernel may discard the size that the response to r is to set, because of a short read
+// of a later page. Such a read lowers i_size only to its own end, and thereby disturbs the requests in flight.
+func (p *pageState) isOvertaken(r Request, size int64) bool {
+	return r.began < p.holds.notifications && size < p.padding.from
+}
+
+// mayOvertake reports whether a short read that ends at offset end could overtake one that is already answered. The
+// kernel applies responses in the order in which their threads wake up. So this read must wait for holds.notifications.
+func (p *pageState) mayOvertake(end int64, now instant) bool {
+	return now < p.holds.notifications && end > p.padding.from
 }
 
 // recordPadding records a page read of thread tid that ends short at offset end.
