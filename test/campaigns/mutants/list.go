@@ -669,13 +669,13 @@ var mutants = []mutant{
 	},
 	{
 		"a short read of a later page overtakes an answered one", "internal/mount/fusefs/kcache/io.go",
-		"mustWait = ok && p.mayOvertake(end, now)", "mustWait = false",
-		"./internal/mount/fusefs/kcache", "TestConcurrentRequestsAfterDiscardedSize",
+		"delay = p.ceiling.appliedAt - now", "delay = 0",
+		"./internal/mount/fusefs/kcache", "TestKnownRacesAfterDiscardedSize",
 	},
 	{
 		"a size that a short read has overtaken counts as applied", "internal/mount/fusefs/kcache/pages.go",
-		"p.isDisturbed(r.began) || p.isOvertaken(r, size) ||", "p.isDisturbed(r.began) ||",
-		"./internal/mount/fusefs/kcache", "TestConcurrentRequestsAfterDiscardedSize",
+		"p.isDisturbed(r.began) || p.ceiling.overtakes(r, size) ||", "p.isDisturbed(r.began) ||",
+		"./internal/mount/fusefs/kcache", "TestKnownRacesAfterDiscardedSize",
 	},
 	{
 		"a size that the kernel ignores counts as reported", "internal/mount/fusefs/kcache/size.go",

@@ -6,6 +6,7 @@ import (
 	"io"
 	"os"
 	"syscall"
+	"time"
 )
 
 var errTruncated = fmt.Errorf("%w: the file was truncated during a read through the page cache", syscall.EIO)
@@ -65,24 +66,23 @@ func (n *Inode) admitPadding(r Request, end int64) (ok bool) {
 		n.conn.sleepUntil(settled.size.settledAt)
 	}
 
-	// Reads that have waited wake up together. So the test for another read is made in the same step as the decision.
-	// The loop ends because only a read of an earlier page renews the hold. That page then stays cached until an
-	// eviction, which waits for the same hold.
+	// This read must not overtake another response that lowers i_size. Reads that have waited wake up together, so that
+	// is tested in the same step as the decision. The wait repeats only if the size has been lowered further.
 	for {
-		var mustWait bool
+		var delay time.Duration
 		n.editPages(func(p *pageState, now instant) {
 			// A smaller size that was reported during a wait may not have been applied either. So the read must also
 			// reach the size from before the waits.
 			ok = end >= settled.size.reported && p.mayPad(r, end)
-			mustWait = ok && p.mayOvertake(end, now)
-			if ok && !mustWait {
+			delay = p.ceiling.appliedAt - now
+			if ok && delay <= 0 {
 				p.recordPadding(r.tid, end, now)
 			}
 		})
-		if !mustWait {
+		if !ok || delay <= 0 {
 			return ok
 		}
-		n.conn.sleepUntil(n.copyPages().holds.notifications)
+		time.Sleep(delay)
 	}
 }
 

@@ -39,6 +39,7 @@ type pageState struct {
 
 	size     sizeState
 	shrink   shrinkState
+	ceiling  ceiling
 	padding  padding
 	contents contentState
 	holds    holds
@@ -78,6 +79,28 @@ type shrinkState struct {
 	repeatBefore instant
 }
 
+// ceiling is an upper bound on i_size, which an undisturbed response has set or is about to set. It orders the
+// responses that lower an uncertain size. A short read of a page beyond the end of the file lowers i_size only to the
+// start of that page, and still disturbs the other requests. The kernel applies responses in the order in which their
+// threads wake up, so only one such response may be in flight at a time.
+type ceiling struct {
+	exists    bool
+	size      int64
+	appliedAt instant // the bound holds from then on
+}
+
+// lower records a response that leaves i_size at size or below.
+func (c *ceiling) lower(size int64, now instant) {
+	if !c.exists || size < c.size {
+		*c = ceiling{exists: true, size: size, appliedAt: now + grace}
+	}
+}
+
+// overtakes reports whether the kernel may discard the response to r, and keep a size above the given one.
+func (c ceiling) overtakes(r Request, size int64) bool {
+	return c.exists && size < c.size && r.began < c.appliedAt
+}
+
 // padding describes the zeros that short reads have left in place of data that may be appended later.
 type padding struct {
 	exists bool  // a page that is cached, or that a reader still holds, may be padded
@@ -95,7 +118,7 @@ type contentState struct {
 type holds struct {
 	writers       instant // responses to writes; see Inode.awaitWriterHold
 	readers       instant // the getattr of a read or seek; see Inode.awaitReadersTurn
-	notifications instant // evictions, stores and short reads of later pages; see Inode.notify and mayOvertake
+	notifications instant // evictions and stores; see Inode.notify
 }
 
 // recentThreads holds the last two different threads that received a response, the latest first. Two suffice to tell
@@ -205,8 +228,13 @@ func (p *pageState) report(r Request, size int64, isOpen bool, now instant) {
 	// This response is another chance to lower i_size. It ends the uncertainty unless it is disturbed as well, or the
 	// size has fallen further.
 	if p.shrink.uncertain {
-		p.shrink.uncertain = p.isDisturbed(r.began) || p.isOvertaken(r, size) || size < p.size.reported
+		p.shrink.uncertain = p.isDisturbed(r.began) || p.ceiling.overtakes(r, size) || size < p.size.reported
 		p.size.settledAt = now + grace
+
+		// Nothing would repeat this response if a short read overtook it.
+		if !p.shrink.uncertain {
+			p.ceiling.lower(size, now)
+		}
 	}
 
 	switch {
@@ -242,6 +270,9 @@ func (p *pageState) raise(size int64, now instant) {
 		p.size.reported = size
 		p.size.unconfirmed = false
 		p.size.grewAt = now
+	}
+	if size > p.ceiling.size {
+		p.ceiling = ceiling{}
 	}
 
 	// The pages of a closed file stay cached, but have no readers. It is enough that the next open drops them.
@@ -359,19 +390,7 @@ func (p *pageState) mayPad(r Request, end int64) bool {
 	// page faults send no getattr that would end the uncertainty, so it must not fail them long afterwards.
 	uncertain := p.isDisturbed(r.began) && r.began < p.holds.writers+activeTime
 
-	return end >= p.size.highest() && !uncertain && !p.isOvertaken(r, end)
-}
-
-// isOvertaken reports whether the kernel may discard the size that the response to r is to set, because of a short read
-// of a later page. Such a read lowers i_size only to its own end, and thereby disturbs the requests in flight.
-func (p *pageState) isOvertaken(r Request, size int64) bool {
-	return r.began < p.holds.notifications && size < p.padding.from
-}
-
-// mayOvertake reports whether a short read that ends at offset end could overtake one that is already answered. The
-// kernel applies responses in the order in which their threads wake up. So this read must wait for holds.notifications.
-func (p *pageState) mayOvertake(end int64, now instant) bool {
-	return now < p.holds.notifications && end > p.padding.from
+	return end >= p.size.highest() && !uncertain && !p.ceiling.overtakes(r, end)
 }
 
 // recordPadding records a page read of thread tid that ends short at offset end.
@@ -383,6 +402,7 @@ func (p *pageState) recordPadding(tid uint32, end int64, now instant) {
 	// The read may be what lowers i_size, so it must reach fuse_read_update_size undisturbed.
 	if p.shrink.uncertain {
 		p.holds.notifications = now + grace
+		p.ceiling.lower(end, now)
 	}
 
 	// A cached write may be about to raise i_size over this padding. It cannot evict, so it waits for the reader.
