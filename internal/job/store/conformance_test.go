@@ -10,7 +10,9 @@ import (
 	"os"
 	"path"
 	"slices"
+	"strings"
 	"testing"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
@@ -170,12 +172,22 @@ func checkFile(t *testing.T, s subject, want store.Entry, data []byte) {
 
 func checkListing(t *testing.T, s store.Store, dir string, want ...string) {
 	t.Helper()
+
+	// The kernel reports a close to a FUSE server only after the call has returned. If the removal of that file gets
+	// there first, libfuse keeps it under another name until then. A file that was left open stays in the listing.
+	isBeingClosed := func(name string) bool { return strings.Contains(name, ".fuse_hidden") }
 	var got []string
-	treetest.Must(t, s.List(t.Context(), dir, func(page []store.Entry) {
-		for _, e := range page {
-			got = append(got, e.Path)
+	for end := time.Now().Add(10 * time.Second); ; time.Sleep(10 * time.Millisecond) {
+		got = nil
+		treetest.Must(t, s.List(t.Context(), dir, func(page []store.Entry) {
+			for _, e := range page {
+				got = append(got, e.Path)
+			}
+		}))
+		if !slices.ContainsFunc(got, isBeingClosed) || time.Now().After(end) {
+			break
 		}
-	}))
+	}
 
 	slices.Sort(got)
 	if !slices.Equal(got, want) {
