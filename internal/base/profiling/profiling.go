@@ -2,6 +2,7 @@
 package profiling
 
 import (
+	"math"
 	"net/http"
 	"net/http/pprof"
 	"path"
@@ -16,8 +17,15 @@ const (
 	blockRate     = 10 * time.Microsecond
 )
 
-// Register adds /debug/pprof/ to mux.
+// idleMutexFraction applies between requests, and takes practically no samples. It must not be 0. With 0, the runtime
+// does not note when a goroutine starts to wait, and each waiter passes that gap on to the next (semaRoot.dequeue in
+// Go 1.26). The mutex profile would then omit the worst locks: those whose queue has not emptied since the request.
+// Noting the time costs under 0.1 µs for each wait that blocks.
+const idleMutexFraction = math.MaxInt32
+
+// Register adds /debug/pprof/ to mux, and prepares the process for the mutex profile.
 func Register(mux *http.ServeMux) {
+	addRecorders(0) // sets the rates for the time before the first request
 	mux.HandleFunc("GET /debug/pprof/", serveNamed)
 	mux.HandleFunc("GET /debug/pprof/profile", pprof.Profile)
 }
@@ -49,7 +57,7 @@ func addRecorders(n int) {
 		runtime.SetMutexProfileFraction(mutexFraction)
 		runtime.SetBlockProfileRate(int(blockRate))
 	} else {
-		runtime.SetMutexProfileFraction(0)
+		runtime.SetMutexProfileFraction(idleMutexFraction)
 		runtime.SetBlockProfileRate(0)
 	}
 }
