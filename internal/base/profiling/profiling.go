@@ -18,9 +18,9 @@ const (
 )
 
 // idleMutexFraction applies between requests, and takes practically no samples. It must not be 0. With 0, the runtime
-// does not note when a goroutine starts to wait, and each waiter passes that gap on to the next (semaRoot.dequeue in
-// Go 1.26). The mutex profile would then omit the worst locks: those whose queue has not emptied since the request.
-// Noting the time costs under 0.1 µs for each wait that blocks.
+// does not note when a goroutine starts to wait, and a waiter without that time erases the time of the next one
+// (semaRoot.dequeue in Go 1.26). The mutex profile would then omit the worst locks, whose queues have not emptied since
+// before the request. Noting the time costs under 0.1 µs for each wait that blocks.
 const idleMutexFraction = math.MaxInt32
 
 // Register adds /debug/pprof/ to mux, and prepares the process for the mutex profile.

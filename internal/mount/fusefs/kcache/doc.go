@@ -33,6 +33,7 @@
 // size in a response and keeps writes, notifications and short reads from disturbing that. A page read that could still
 // leave padding below i_size fails with EIO. Where the kernel does not report that a thread has finished a step, the
 // mount waits for a fixed grace period, so the first two invariants depend on no thread being descheduled for longer.
+// docs/contributing/consistency.md lists the other schedules that are known to break the first.
 //
 // pageState (pages.go) holds what is known of the kernel, and makes these decisions without locks, clocks or I/O.
 // size.go and io.go carry them out. twins.go, writeback.go and bypasses.go keep the third invariant, and attrs.go and

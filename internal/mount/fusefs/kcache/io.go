@@ -67,7 +67,7 @@ func (n *Inode) admitPadding(r Request, end int64) (ok bool) {
 	}
 
 	// This read must not overtake another response that lowers i_size. Reads that have waited wake up together, so that
-	// is tested in the same step as the decision. The wait repeats only if the size has been lowered further.
+	// is tested in the same step as the decision. The wait repeats only if the ceiling has fallen meanwhile.
 	for {
 		var delay time.Duration
 		n.editPages(func(p *pageState, now instant) {

@@ -96,7 +96,8 @@ func (c *ceiling) lower(size int64, now instant) {
 	}
 }
 
-// overtakes reports whether the kernel may discard the response to r, and keep a size above the given one.
+// overtakes reports whether the kernel may apply the response that has set the ceiling while request r is in flight.
+// The kernel would then discard the smaller size in the response to r, and leave i_size at the ceiling.
 func (c ceiling) overtakes(r Request, size int64) bool {
 	return c.exists && size < c.size && r.began < c.appliedAt
 }
@@ -231,7 +232,8 @@ func (p *pageState) report(r Request, size int64, isOpen bool, now instant) {
 		p.shrink.uncertain = p.isDisturbed(r.began) || p.ceiling.overtakes(r, size) || size < p.size.reported
 		p.size.settledAt = now + grace
 
-		// Nothing would repeat this response if a short read overtook it.
+		// With the uncertainty ended, the mount does not offer this size again. A short read that the kernel applied
+		// first would make it discard the size for good, so the ceiling makes short reads wait for this response.
 		if !p.shrink.uncertain {
 			p.ceiling.lower(size, now)
 		}

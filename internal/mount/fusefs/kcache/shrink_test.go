@@ -121,7 +121,8 @@ func TestKnownRacesAfterDiscardedSize(t *testing.T) {
 	}
 }
 
-// No schedule exposes padding, as long as each thread applies its response within the grace.
+// No schedule of short reads and getattrs exposes padding, as long as each thread applies its response within the
+// grace. Writes, invalidations and setattrs are left out; docs/contributing/consistency.md lists their known races.
 func TestAnyRaceAfterDiscardedSize(t *testing.T) {
 	const graceMillis = int(grace / time.Millisecond)
 	call := rapid.Custom(func(t *rapid.T) lateCall {
