@@ -4,8 +4,7 @@
 #     sbatch --nodes=8 requeue.sbatch s3://bucket/imagenet ~/runs/42 python train.py
 #
 # If the last attempt was killed, run 'benchfs drain recover ~/runs/42' before you read the results.
-# Exit status 75 asks for another attempt. Slurm starts that by itself if slurm.conf has RequeueExit=75, a setting
-# that we have not tested.
+# Exit status 75 asks for another attempt. Slurm starts that by itself if slurm.conf has RequeueExit=75.
 # The mount point is outside $TMPDIR, where the dead mount of a killed job would break the scheduler's cleanup.
 #
 #SBATCH --requeue

@@ -102,6 +102,7 @@ WaitTime=1
 ReturnToService=1
 NodeName=n[1-$NODES] Port=[7001-$((7000 + NODES))] CPUs=32 Features=benchfs
 PartitionName=all Nodes=ALL Default=YES
+$SETTINGS
 END
 mungekey -c -k munge.key
 munged -F -f --key-file munge.key --seed-file munge.seed >munged.log 2>&1 &
@@ -129,8 +130,9 @@ type site struct {
 
 const path = "PATH=/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin"
 
-// startSite returns nil in the outer process, once the test has run in its own namespaces.
-func startSite(t *testing.T, nodes int) *site {
+// startSite returns nil in the outer process, once the test has run in its own namespaces. The settings are
+// further lines of slurm.conf.
+func startSite(t *testing.T, nodes int, settings ...string) *site {
 	packages := os.Getenv("BENCHFS_TEST_SLURM")
 	if packages == "" {
 		t.Skip("needs Slurm: run 'make test-long WHAT=slurm' as root")
@@ -158,7 +160,8 @@ func startSite(t *testing.T, nodes int) *site {
 		}
 	})
 	setUp := s.start(t, "setup", setUpScript, 0, "PACKAGES="+packages, "BIN="+e2e.Build(t), "EXAMPLES="+examples,
-		fmt.Sprint("NODES=", nodes), fmt.Sprint("FIRST_UID=", firstUID), fmt.Sprint("LAST_UID=", firstUID+numUsers-1))
+		fmt.Sprint("NODES=", nodes), fmt.Sprint("FIRST_UID=", firstUID), fmt.Sprint("LAST_UID=", firstUID+numUsers-1),
+		"SETTINGS="+strings.Join(settings, "\n"))
 	check(t, setUp.Wait())
 	for i := range nodes {
 		s.bootNode(t, i)

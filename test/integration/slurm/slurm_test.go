@@ -83,13 +83,40 @@ func testNormalJob(u *user) {
 }
 
 func testRequeue(u *user) {
+	id := u.startResumableJob()
+	u.run("scontrol requeue " + id)
+	u.expectResumed(id)
+}
+
+// With this setting, status 75 is all that Slurm needs. The site is separate, since the other tests' jobs must end.
+func TestRequeueExit(t *testing.T) {
+	s := startSite(t, numNodes, "RequeueExit=75")
+	if s == nil {
+		return
+	}
+	u := s.newUser(t)
+	id := u.startResumableJob()
+	killTogether(s.listProcesses(1, "benchfs mount "))
+	u.expectResumed(id)
+	u.expect("log", "n2: its mount has died")
+}
+
+// startResumableJob submits the example for requeuing, and returns the job's ID once its first results are drained.
+// The first run then waits, and a second run appends to the results and succeeds.
+func (u *user) startResumableJob() string {
+	u.t.Helper()
 	check(u.t, os.WriteFile(u.home+"/job", []byte(readFile("../../../examples/slurm/requeue.sbatch")), 0o644))
 	id := u.run(`MOUNT_POINT=$FS sbatch --parsable --nodes=3 --output=log job in out \
 		sh -ec 'cd $BENCHFS_MOUNT; f=out/$(hostname)
 		if [ -e $f ]; then echo resumed >>$f; else cat data/a >$f; benchfs drain wait; echo is safe; sleep 600; fi'`)
 	u.awaitOutput("is safe", numNodes)
 	u.expectResults()
-	u.run("scontrol requeue " + id)
+	return id
+}
+
+// expectResumed waits until Slurm has requeued a job, and checks that its second run has continued from the first.
+func (u *user) expectResumed(id string) {
+	u.t.Helper()
 	await(u.t, "the requeue", func() bool { return u.run("squeue -h -o %t -j "+id) == "PD" })
 
 	// Slurm delays a requeued job by two minutes, which this skips. But a launch can fail without any output in the
