@@ -166,6 +166,22 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 	if n.confirmMove(in.Pid) {
 		f.retries.finish(&in.InHeader)
 	}
+
+	// Package kcache bounds the number of attempts.
+	for {
+		status, isOutdated := f.answerGetAttr(cancel, r, n, in, out)
+		if !isOutdated {
+			return status
+		}
+		r = r.Refetch()
+	}
+}
+
+// answerGetAttr makes one attempt to fill in out. isOutdated means that a change has overtaken the attributes, and
+// that they must be fetched again.
+func (f *FS) answerGetAttr(
+	cancel <-chan struct{}, r kcache.Request, n *inode, in *fuse.GetAttrIn, out *fuse.AttrOut,
+) (_ fuse.Status, isOutdated bool) {
 	e, ok := f.cfg.Volume.CachedEntry(f.at(in.NodeId, ""))
 	cached := zones.Hit
 	if !ok {
@@ -174,7 +190,7 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 		if err != nil {
 			// After ESTALE, the kernel walks the path again; see staleRetries.
 			f.retries.record(&in.InHeader, err)
-			return f.toStatus("getattr", in.NodeId, err)
+			return f.toStatus("getattr", in.NodeId, err), false
 		}
 	} else if f.isRoot(in.NodeId) {
 		// Keep the fallback for an unreachable cluster as recent as the cache.
@@ -187,7 +203,7 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 	// would not reach the processes that use the first.
 	if isSpecial(e.Attr.Mode) && n.hasSiblings.Load() && !f.retries.isLastAttempt(&in.InHeader) {
 		if first := f.inodes.listNodes(e.Attr.Ino)[0]; first != n {
-			return f.redirect(cancel, &in.InHeader, first)
+			return f.redirect(cancel, &in.InHeader, first), false
 		}
 	}
 
@@ -198,14 +214,18 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 	n.fillAttr(&out.Attr, &e.Attr)
 	if n.Admit(r, &e.Attr, reading) {
 		out.SetTimeout(timeout)
-		return fuse.OK
+		return fuse.OK, false
 	}
 
 	// The pages or the size need work that may block, so only this path pays for a context. Its response gets no
 	// timeout, so that the kernel asks again, whether or not it applies this one.
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	return f.toStatus("getattr", in.NodeId, n.Revalidate(ctx, r, &e.Attr, reading))
+	err := n.Revalidate(ctx, r, &e.Attr, reading)
+	if errors.Is(err, kcache.ErrOutdated) {
+		return fuse.OK, true
+	}
+	return f.toStatus("getattr", in.NodeId, err), false
 }
 
 // fetchAttr gets the attributes that are not in the metadata cache.
@@ -358,7 +378,7 @@ func (f *FS) commit(ctx context.Context, h *fuse.InHeader, m mutation) (posix.At
 	// The kernel must not show the old link counts once other hosts can see the new ones.
 	for _, n := range m.nodes {
 		if n != nil {
-			n.Invalidate()
+			n.Expire()
 		}
 	}
 
@@ -674,7 +694,7 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.A
 	if in.Valid&(fuse.FATTR_MODE|fuse.FATTR_UID|fuse.FATTR_GID) != 0 {
 		resume := suspendLoans(n)
 		defer resume()
-		n.Invalidate()
+		n.Expire()
 	}
 	res, err := f.cfg.Volume.Mutate(ctx, cred, c)
 	if !errors.Is(err, syscall.EPERM) {

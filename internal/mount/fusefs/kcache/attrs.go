@@ -17,7 +17,7 @@ const (
 	// whereas too little leaves stale data.
 	expirySlack = timing.LeaseSlack
 
-	// These bound the pauses of Invalidate, which polls for a thread that has to wake up. The first is about as
+	// These bound the pauses of Expire, which polls for a thread that has to wake up. The first is about as
 	// long as that takes on an idle host, and the last is long enough to leave a busy host its CPU.
 	minInvalidateDelay = 20 * time.Microsecond
 	maxInvalidateDelay = time.Millisecond
@@ -103,8 +103,9 @@ func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration
 	newData := replaces && a.Mode.IsRegular() && (old.Size != a.Size || old.Ctime != a.Ctime)
 
 	// Only a second request from one thread proves that the kernel has processed a response. Until then, a new mode
-	// or owner counts as changed for every thread.
-	s.accessPending = newAccess || s.accessPending && s.accessTID != r.tid
+	// or owner counts as changed for every thread. Another attempt at the same request proves nothing.
+	isProof := s.accessTID == r.tid && r.refetches == 0
+	s.accessPending = newAccess || s.accessPending && !isProof
 	s.accessTID = r.tid
 	n.recordAttr(a, false)
 
@@ -118,7 +119,7 @@ func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration
 	ttl = max(l.AttrTTL(), minTimeout)
 	if ttl > 0 {
 		// lentUntil must change even if this loan ends sooner than an earlier one, since that is how a concurrent
-		// TryInvalidate notices it.
+		// endLoans notices it.
 		s.lentAt = n.conn.now()
 		s.lentUntil = max(s.lentUntil+1, s.lentAt+ttl+expirySlack)
 	}
@@ -150,17 +151,54 @@ func (n *Inode) DropStaleACL(a *posix.Attr) {
 // expireAttrs drops the cached attributes and ACLs. It never blocks.
 func (n *Inode) expireAttrs() fuse.Status { return n.conn.Notifier.InodeNotify(n.node, -1, 0) }
 
-// Invalidate returns once the kernel no longer uses attributes without asking.
+// Invalidate returns once the kernel no longer uses the attributes that have been lent until now without asking.
+// Before Linux 5.11, that takes up to a grace if they have only just been lent.
 func (n *Inode) Invalidate() {
-	// This waits for a thread whose lookup we have answered to reach fuse_iget; see TryInvalidate.
+	// An earlier notification could be undone; see isRevivableLocked. Later loans are not waited for, since a mount
+	// with attr_timeout keeps making them.
+	n.mu.Lock()
+	mustWait := n.isRevivableLocked(n.conn.now())
+	appliedAt := n.attrs.lentAt + grace
+	n.mu.Unlock()
+	if mustWait {
+		n.conn.sleepUntil(appliedAt)
+	}
+	n.Expire()
+}
+
+// Expire is like Invalidate, but does not wait for a loan that an older kernel may still apply afterwards. That loan
+// stays on record for the next recall. Expire is for a request that changes the inode itself. The latest loan is
+// then nearly always the caller's own, which it has applied, and waiting would delay every such request by a grace.
+func (n *Inode) Expire() {
+	// This waits for another thread to apply a response; see endLoans.
 	delays := backoff.Exponential{Min: minInvalidateDelay, Max: maxInvalidateDelay}
-	for !n.TryInvalidate() {
+	for n.endLoans() == mustRepeat {
 		time.Sleep(delays.Next())
 	}
 }
 
 // TryInvalidate is like Invalidate, but returns false instead of waiting.
-func (n *Inode) TryInvalidate() bool {
+func (n *Inode) TryInvalidate() bool { return n.endLoans() == loansEnded }
+
+// isRevivableLocked reports whether a loan could outlast a notification that is sent now.
+//
+// In older kernels, fuse_reverse_inval_inode does not advance attr_version. A thread that reaches
+// fuse_change_attributes after it revives the attributes with their full timeout.
+func (n *Inode) isRevivableLocked(now instant) bool {
+	return !n.conn.Kernel.discardsResponses && now < n.attrs.lentUntil && now < n.attrs.lentAt+grace
+}
+
+// expiryResult tells what a notification has achieved.
+type expiryResult int
+
+const (
+	loansEnded    expiryResult = iota
+	loanRevivable              // the attributes have expired, but a response in flight may revive them
+	mustRepeat                 // the attributes have not expired, since a thread has yet to apply a response
+)
+
+// endLoans sends the notification that expires the attributes, if any have been lent. It never blocks.
+func (n *Inode) endLoans() expiryResult {
 	// Without a loan, the kernel asks before each use anyway. A notification would then only do harm, by discarding
 	// a response that carries the news of an earlier change.
 	n.mu.Lock()
@@ -168,9 +206,9 @@ func (n *Inode) TryInvalidate() bool {
 	now := n.conn.now()
 	if now >= until {
 		n.mu.Unlock()
-		return true
+		return loansEnded
 	}
-	inFlight := now < n.attrs.lentAt+grace
+	isRevivable := n.isRevivableLocked(now)
 
 	// The notification makes the kernel discard the responses in flight. A recall precedes its change, so they can
 	// only carry the size from an earlier change. If such a size is still unconfirmed, recording an unknown thread
@@ -185,13 +223,10 @@ func (n *Inode) TryInvalidate() bool {
 	// fuse_iget. That would then cache the recalled attributes, so the notification has to be repeated.
 	// A forgotten inode is exempt, since the kernel has really dropped it, and ENOENT would never end.
 	if n.expireAttrs() == fuse.ENOENT && !n.isForgotten() {
-		return false
+		return mustRepeat
 	}
-
-	// In older kernels, fuse_reverse_inval_inode does not advance attr_version. A thread that reaches
-	// fuse_change_attributes after it revives the attributes with their full timeout, so expire them again later.
-	if inFlight && !n.conn.Kernel.discardsResponses {
-		time.AfterFunc(grace, func() { n.expireAttrs() })
+	if isRevivable {
+		return loanRevivable
 	}
 
 	// A loan that was made while we did not hold the lock may have followed the notification, and stays on record.
@@ -200,7 +235,7 @@ func (n *Inode) TryInvalidate() bool {
 	if n.attrs.lentUntil == until {
 		n.attrs.lentUntil = 0
 	}
-	return true
+	return loansEnded
 }
 
 func (n *Inode) isForgotten() bool {

@@ -44,19 +44,39 @@ func TestRecallKeepsNewPermissions(t *testing.T) {
 	}
 }
 
+func TestRefetchDoesNotConfirmNewPermissions(t *testing.T) {
+	withFile(t, "", func(t *testing.T, f *fixture) {
+		f.mode = 0
+		r := f.conn.Begin(reader)
+		expect(t, "timeout of the first attempt", f.Lend(r, f.attr(), lease, 0), 0)
+		expect(t, "timeout of the second attempt", f.Lend(r.Refetch(), f.attr(), lease, 0), 0)
+	})
+}
+
 // Before Linux 5.8, a response in flight survives an invalidation.
-func TestOldKernelIsInvalidatedTwice(t *testing.T) {
+func TestOldKernelIsInvalidatedAfterLoanIsApplied(t *testing.T) {
 	withFile(t, "", func(t *testing.T, f *fixture) {
 		f.conn.Kernel = NewKernel(fuse.CAP_MAX_PAGES-1, 1<<20, PageSize)
-		f.Lend(f.conn.Begin(reader), f.attr(), lease, 0)
+		lend := func() { f.Lend(f.conn.Begin(reader), f.attr(), lease, 0) }
+
+		lend()
+		expect(t, "attempt right after a loan", f.TryInvalidate(), false)
+		f.expectEvents("attempt", "expire")
 		f.Invalidate()
-		f.expectEvents("recall", "expire")
-		time.Sleep(2 * grace)
-		f.expectEvents("afterwards", "wait 20ms, expire, wait 20ms")
-		f.Lend(f.conn.Begin(reader), f.attr(), lease, 0)
+		f.Invalidate()
+		f.expectEvents("two recalls", "wait 20ms, expire")
+
+		lend()
 		time.Sleep(grace)
 		f.Invalidate()
-		time.Sleep(2 * grace)
-		f.expectEvents("recall without a response in flight", "wait 20ms, expire, wait 40ms")
+		f.expectEvents("recall without a response in flight", "wait 20ms, expire")
+
+		// A mount with attr_timeout keeps lending during a recall.
+		lend()
+		time.AfterFunc(grace/2, lend)
+		f.Invalidate()
+		f.expectEvents("recall beside another loan", "wait 20ms, expire")
+		f.Invalidate()
+		f.expectEvents("recall of that loan", "wait 10ms, expire")
 	})
 }

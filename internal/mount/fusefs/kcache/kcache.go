@@ -56,12 +56,26 @@ func (c *Conn) sleepUntil(t instant) { time.Sleep(t - c.now()) }
 
 // Request identifies a request that is being served.
 type Request struct {
-	tid   uint32 // may be unknownThread
-	began instant
+	tid       uint32 // may be unknownThread
+	refetches uint32 // see Refetch
+	began     instant
 }
 
 // Begin must be called before the attributes for a request of thread tid are fetched.
-func (c *Conn) Begin(tid uint32) Request { return Request{tid, c.now()} }
+func (c *Conn) Begin(tid uint32) Request { return Request{tid: tid, began: c.now()} }
+
+// Refetch returns r for another attempt after [ErrOutdated]. The start stays the same, because that is when the
+// kernel has sampled attr_version.
+func (r Request) Refetch() Request {
+	r.refetches++
+	return r
+}
+
+// maxRefetches bounds the attempts of a getattr. Each needs another change to overtake it, so one is nearly always
+// enough. But a metadata cache with a TTL can return the same outdated attributes for as long as the user has allowed.
+const maxRefetches = 8
+
+func (r Request) mayRefetch() bool { return r.refetches < maxRefetches }
 
 // BeganBefore reports whether r is older than other.
 func (r Request) BeganBefore(other Request) bool { return r.began < other.began }

@@ -2,6 +2,7 @@ package kcache
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"math"
@@ -151,7 +152,11 @@ func (f *fixture) answer(r Request, a *posix.Attr, reading bool) error {
 	if f.Admit(r, a, reading) {
 		return nil
 	}
-	return f.Revalidate(f.t.Context(), r, a, reading)
+	err := f.Revalidate(f.t.Context(), r, a, reading)
+	if errors.Is(err, ErrOutdated) {
+		return f.answer(r.Refetch(), f.attr(), reading)
+	}
+	return err
 }
 
 func (f *fixture) getattr(tid uint32, reading bool) {

@@ -115,6 +115,9 @@ type contentState struct {
 	lockVersion uint64       // the inode version at which taking a lock last evicted the pages
 }
 
+// isNewerThan reports whether the cached pages are of a later committed version than the file that a describes.
+func (c contentState) isNewerThan(a *posix.Attr) bool { return c.stamp.version > a.DataVersion }
+
 // holds are the times until which something must wait. The function that waits gives the kernel's sequence.
 type holds struct {
 	writers       instant // responses to writes; see Inode.awaitWriterHold
@@ -264,6 +267,23 @@ func (p *pageState) report(r Request, size int64, isOpen bool, now instant) {
 	// append below that bound is refused, so it must not be too high.
 	p.size.floor = min(p.size.floor, size)
 	p.threads.add(r.tid, now)
+}
+
+// withdrawSize handles a getattr that has evicted the pages for a larger size, and then found that size outdated. It
+// reports whether the getattr must start over. Otherwise it records the size, which the response is going to carry.
+//
+// Such a response does harm on every kernel. If the kernel discards it, a read or seek goes by a size from before the
+// growth. If the kernel may apply it, the mount has to count it as reported, and then takes the true size in the
+// requests that are waiting for an outdated one.
+func (p *pageState) withdrawSize(r Request, size int64, isOpen bool, now instant) (refetch bool) {
+	if !r.mayRefetch() {
+		p.report(r, size, isOpen, now)
+		return false
+	}
+
+	// The eviction has disturbed this request, so the next attempt must not count on its thread being alone.
+	p.threads.add(unknownThread, now)
+	return true
 }
 
 // raise records that i_size is sure to reach size.

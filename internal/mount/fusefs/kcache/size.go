@@ -22,6 +22,9 @@ const (
 	peekTimeout = time.Second
 )
 
+// ErrOutdated means that the file is known to have changed since its attributes were fetched. See [Inode.Revalidate].
+var ErrOutdated = errors.New("the file has changed since its attributes were fetched")
+
 var errEvictStalled = fmt.Errorf("%w: cached pages cannot be evicted, because their I/O has stalled", syscall.EIO)
 
 // Size returns the size that was last reported to the kernel, in bytes.
@@ -159,6 +162,8 @@ func (n *Inode) Admit(r Request, a *posix.Attr, reading bool) bool {
 //
 // It has to choose between two means, because any notification makes the kernel discard that response. A smaller size
 // or a new mode can travel only in the response. A larger size or new data needs an eviction first.
+//
+// After [ErrOutdated], the caller must fetch the attributes again, and start over with [Request.Refetch].
 func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, reading bool) error {
 	// This precedes the resize lock, which the writer or truncation that we wait for may need.
 	if reading {
@@ -171,6 +176,12 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 	}
 	defer n.unlockResize()
 	defer n.awaitQuiet() // with the lock still held, so that no other getattr evicts meanwhile
+
+	// While this request was slow, another has brought the pages up to a later version. Going back would take an
+	// eviction now and another for the next request, and each could make the kernel discard a smaller size.
+	if r.mayRefetch() && n.copyPages().contents.isNewerThan(a) {
+		return ErrOutdated
+	}
 
 	n.mu.Lock()
 	before := n.pages
@@ -213,6 +224,10 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 	err := n.grow(ctx, r, g)
 
 	n.editPages(func(p *pageState, now instant) {
+		if errors.Is(err, ErrOutdated) && !p.withdrawSize(r, a.Size, len(n.files) > 0, now) {
+			err = nil
+		}
+
 		// These two are recorded even after an error. A floor that is too low or one thread too many only makes
 		// later decisions more cautious.
 		p.size.floor = min(p.size.floor, a.Size)
@@ -364,7 +379,13 @@ func (n *Inode) resize(ctx context.Context, r Request, g growth) error {
 		return err
 	}
 	defer n.unlockResize()
-	return n.grow(ctx, r, g)
+
+	// An outdated size does not matter here. The response to an open carries no size, and the other callers record
+	// the size that their own operation has set.
+	if err := n.grow(ctx, r, g); !errors.Is(err, ErrOutdated) {
+		return err
+	}
+	return nil
 }
 
 // grow makes it safe for i_size to reach g.size, and raises it if g says so. The caller holds the resize lock. If grow
@@ -436,10 +457,9 @@ func (n *Inode) storeSize(ctx context.Context, r Request, g growth, evicted bool
 	last := make([]byte, 1)
 	err := n.peek(peekCtx, last, g.size-1)
 
-	// The file has been truncated since its size was fetched. The eviction makes the kernel discard the response with
-	// that outdated size, so there is nothing to record.
-	if errors.Is(err, io.EOF) && evicted && n.conn.Kernel.discardsResponses {
-		return nil
+	// The file has been truncated since its size was fetched, or is no longer open.
+	if errors.Is(err, io.EOF) && evicted {
+		return ErrOutdated
 	}
 
 	// An error carries no size, so i_size stays as it is, and the next call tries again.

@@ -408,6 +408,48 @@ func TestReadRaisesSizeThatSeemsToShrink(t *testing.T) {
 	}
 }
 
+// The file has had at least two bytes throughout the read, which must not end at the kernel's size of 0.
+func TestReadOvertakenByTruncationStartsOver(t *testing.T) {
+	withFile(t, "", func(t *testing.T, f *fixture) {
+		f.open(reader, os.O_RDONLY)
+		f.change("abcdef")
+		r, a := f.conn.Begin(reader), f.attr()
+		f.change("ab")
+		expect(t, "getattr", f.answer(r, a, true), nil)
+		f.expectEvents("getattr", "evict, evict, store b at 1, evict 1+1")
+	})
+}
+
+// The outdated size must cause no eviction, which could make the kernel discard the response to a seek.
+func TestGetattrOvertakenByAnotherStartsOver(t *testing.T) {
+	withFile(t, "abcdef", func(t *testing.T, f *fixture) {
+		f.open(reader, os.O_RDONLY)
+		r, a := f.conn.Begin(writer), f.attr()
+		f.change("ab")
+		f.getattr(reader, false)
+		f.kernel.take()
+		expect(t, "slow stat", f.answer(r, a, false), nil)
+		f.expectEvents("slow stat", "")
+		expect(t, "size", f.Size(), 2)
+	})
+}
+
+// A metadata cache with a TTL returns the same attributes for every attempt.
+func TestRefetchesAreBounded(t *testing.T) {
+	withFile(t, "", func(t *testing.T, f *fixture) {
+		f.open(reader, os.O_RDONLY)
+		f.change("abcdef")
+		r, a := f.conn.Begin(reader), f.attr()
+		f.change("ab")
+		for range maxRefetches {
+			expect(t, "attempt", f.Revalidate(t.Context(), r, a, true), ErrOutdated)
+			r = r.Refetch()
+		}
+		expect(t, "last attempt", f.Revalidate(t.Context(), r, a, true), nil)
+		expect(t, "size", f.Size(), 6)
+	})
+}
+
 func TestEvictingReadStoresAppendedSize(t *testing.T) {
 	withFile(t, "", func(_ *testing.T, f *fixture) {
 		f.open(reader, os.O_RDONLY)
