@@ -678,6 +678,31 @@ var mutants = []mutant{
 		"./internal/mount/fusefs/kcache", "TestKnownRacesAfterDiscardedSize",
 	},
 	{
+		"a write or an eviction disturbs a short read", "internal/mount/fusefs/kcache/size.go",
+		"delay = p.ceiling.appliedAt - now", "delay = 0",
+		"./internal/mount/fusefs/kcache", "TestKnownRacesAfterDiscardedSize",
+	},
+	{
+		"a recall disturbs a short read", "internal/mount/fusefs/kcache/attrs.go",
+		"if now < n.pages.ceiling.appliedAt {", "if false {",
+		"./internal/mount/fusefs/kcache", "TestKnownRacesAfterDiscardedSize",
+	},
+	{
+		"a short read overtakes the size in a setattr", "internal/mount/fusefs/kcache/pages.go",
+		"if p.shrink.uncertain || p.ceiling.exists {", "if false {",
+		"./internal/mount/fusefs/kcache", "TestKnownRacesAfterDiscardedSize",
+	},
+	{
+		"a getattr goes back to an older version", "internal/mount/fusefs/kcache/pages.go",
+		"return c.stamp.version > a.DataVersion", "return false",
+		"./internal/mount/fusefs/kcache", "TestGetattrOvertakenByAnotherStartsOver",
+	},
+	{
+		"an old kernel revives recalled attributes", "internal/mount/fusefs/kcache/attrs.go",
+		"return !n.conn.Kernel.discardsResponses &&", "return false &&",
+		"./internal/mount/fusefs/kcache", "TestOldKernelIsInvalidatedAfterLoanIsApplied",
+	},
+	{
 		"a size that the kernel ignores counts as reported", "internal/mount/fusefs/kcache/size.go",
 		"n.pages.size.frozen = true", "",
 		"./test/integration/posix", "TestCachedReadDuringOwnTruncation",

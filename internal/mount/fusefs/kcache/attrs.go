@@ -210,6 +210,12 @@ func (n *Inode) endLoans() expiryResult {
 	}
 	isRevivable := n.isRevivableLocked(now)
 
+	// A response is on its way to lower i_size, and must not be disturbed; see editAfterCeiling.
+	if now < n.pages.ceiling.appliedAt {
+		n.mu.Unlock()
+		return mustRepeat
+	}
+
 	// The notification makes the kernel discard the responses in flight. A recall precedes its change, so they can
 	// only carry the size from an earlier change. If such a size is still unconfirmed, recording an unknown thread
 	// keeps confirmIfAlone from concluding that nothing has disturbed it.

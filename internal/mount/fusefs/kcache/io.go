@@ -160,7 +160,7 @@ func (n *Inode) FinishWrite(ctx context.Context, w *Write, count int, complete b
 	// at the old size in between.
 	end := w.Offset + int64(count)
 	var mustResize bool
-	n.editPages(func(p *pageState, now instant) {
+	n.editAfterCeiling(func(p *pageState, now instant) {
 		mustResize = p.mustResizeFor(w, end)
 		if !mustResize {
 			p.recordWrite(w, end, complete, n.mayResetSizeLocked(w), now)
@@ -182,7 +182,9 @@ func (n *Inode) FinishWrite(ctx context.Context, w *Write, count int, complete b
 	if err := n.grow(ctx, w.Request, growth{size: end}); err != nil {
 		return err
 	}
-	n.editPages(func(p *pageState, now instant) { p.recordWrite(w, end, complete, n.mayResetSizeLocked(w), now) })
+	n.editAfterCeiling(func(p *pageState, now instant) {
+		p.recordWrite(w, end, complete, n.mayResetSizeLocked(w), now)
+	})
 	return nil
 }
 
@@ -192,7 +194,10 @@ func (n *Inode) FinishWrite(ctx context.Context, w *Write, count int, complete b
 //     and fuse_change_attributes or fuse_read_update_size leaves i_size too large.
 //   - The page into which fuse_perform_write has copied its data was evicted and read again, with padding. The write
 //     raises i_size before that reader's filemap_read has looked at it.
-func (n *Inode) awaitWriterHold() { n.conn.sleepUntil(n.copyPages().holds.writers) }
+func (n *Inode) awaitWriterHold() {
+	p := n.copyPages()
+	n.conn.sleepUntil(max(p.holds.writers, p.ceiling.appliedAt))
+}
 
 // mayResetSizeLocked reports whether an open with O_TRUNC may still set i_size to 0 after w. The kernel does that at an
 // unknown time after the response to the open. Only a write through that very descriptor proves that it is over.

@@ -82,7 +82,7 @@ type shrinkState struct {
 // ceiling is an upper bound on i_size, which an undisturbed response has set or is about to set. It orders the
 // responses that lower an uncertain size. A short read of a page beyond the end of the file lowers i_size only to the
 // start of that page, and still disturbs the other requests. The kernel applies responses in the order in which their
-// threads wake up, so only one such response may be in flight at a time.
+// threads wake up, so only one such response may be in flight at a time. Writes and notifications wait for it too.
 type ceiling struct {
 	exists    bool
 	size      int64
@@ -120,9 +120,8 @@ func (c contentState) isNewerThan(a *posix.Attr) bool { return c.stamp.version >
 
 // holds are the times until which something must wait. The function that waits gives the kernel's sequence.
 type holds struct {
-	writers       instant // responses to writes; see Inode.awaitWriterHold
-	readers       instant // the getattr of a read or seek; see Inode.awaitReadersTurn
-	notifications instant // evictions and stores; see Inode.notify
+	writers instant // responses to writes; see Inode.awaitWriterHold
+	readers instant // the getattr of a read or seek; see Inode.awaitReadersTurn
 }
 
 // recentThreads holds the last two different threads that received a response, the latest first. Two suffice to tell
@@ -309,6 +308,13 @@ func (p *pageState) impose(tid uint32, size int64, now instant) {
 	if size > p.size.reported {
 		p.raise(size, now)
 	}
+
+	// Until the thread runs, i_size may still be too large. Short reads must wait for that, since without the
+	// uncertainty they are no longer checked for disturbances.
+	if p.shrink.uncertain || p.ceiling.exists {
+		p.ceiling.lower(size, now)
+	}
+
 	p.size.reported = size
 	p.size.floor = min(p.size.floor, size)
 	p.size.unconfirmed = false
@@ -326,6 +332,7 @@ func (p *pageState) recordTruncatingOpen(tid uint32, now instant) {
 	// That function does not take the inode lock. Another thread whose append has just been answered can thus reach
 	// fuse_write_update_attr afterwards, and restore the size from before the truncation.
 	if p.inUse && now < p.size.grewAt+grace && p.threads.hasOther(tid, now-grace) {
+		p.ceiling = ceiling{}
 		p.shrink.uncertain = true
 		p.shrink.disturbedAt = now
 		p.holds.writers = now + writerHold
@@ -423,7 +430,6 @@ func (p *pageState) recordPadding(tid uint32, end int64, now instant) {
 
 	// The read may be what lowers i_size, so it must reach fuse_read_update_size undisturbed.
 	if p.shrink.uncertain {
-		p.holds.notifications = now + grace
 		p.ceiling.lower(end, now)
 	}
 

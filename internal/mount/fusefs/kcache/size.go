@@ -46,6 +46,26 @@ func (n *Inode) editPages(edit func(p *pageState, now instant)) {
 	edit(&n.pages, n.conn.now())
 }
 
+// editAfterCeiling is like editPages, but first waits until the kernel has applied the response that has set the
+// ceiling. It is for an edit that records a disturbance, which would make the kernel discard that response.
+func (n *Inode) editAfterCeiling(edit func(p *pageState, now instant)) {
+	// The test and the edit are one step, so that no short read is admitted in between. Afterwards, the recorded
+	// disturbance keeps such reads out. The wait repeats only if the ceiling has fallen meanwhile.
+	for {
+		var delay time.Duration
+		n.editPages(func(p *pageState, now instant) {
+			delay = p.ceiling.appliedAt - now
+			if delay <= 0 {
+				edit(p, now)
+			}
+		})
+		if delay <= 0 {
+			return
+		}
+		time.Sleep(delay)
+	}
+}
+
 // OfferSize returns the size for a lookup response, without blocking. While pages are in use, that is the
 // previous one; the response must then have no timeout, which leaves the change to the next getattr.
 func (n *Inode) OfferSize(r Request, size int64) int64 {
@@ -520,9 +540,7 @@ func (n *Inode) notify(ctx context.Context, r Request, send func()) error {
 	defer cancel()
 
 	// A short read may be on its way to fuse_read_update_size to lower i_size. If fuse_reverse_inval_inode advanced
-	// attr_version first, i_size would stay, and filemap_read would copy the padding. The disturbance is recorded
-	// before the wait, so that no further such read is admitted during it.
-	n.editPages(func(p *pageState, now instant) { p.disturb(r.tid, max(now, p.holds.notifications)) })
-	n.conn.sleepUntil(n.copyPages().holds.notifications)
+	// attr_version first, i_size would stay, and filemap_read would copy the padding.
+	n.editAfterCeiling(func(p *pageState, now instant) { p.disturb(r.tid, now) })
 	return await(ctx, send)
 }
