@@ -71,7 +71,7 @@ func (f *FS) importDir(ctx context.Context, h *fuse.InHeader) error {
 
 	// An import does not wait for its revocations, so ours may still be on its way.
 	_, err := v.FetchEntry(ctx, &wire.LookupRequest{At: f.at(h.NodeId, ""), Cred: cred})
-	f.inodes.find(h.NodeId).Expire()
+	f.inodes.find(h.NodeId).InvalidateFor(h.Pid)
 	return err
 }
 

@@ -173,9 +173,15 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 		if !isOutdated {
 			return status
 		}
+
+		// With attr_timeout, the outdated attributes may be from a node's cache, which would return them again.
+		f.cfg.Volume.Cluster.Caches.Invalidate()
 		r = r.Refetch()
 	}
 }
+
+// failRevalidation lets tests change a file after a getattr has fetched its attributes.
+var failRevalidation = failpoint.New("mount.getattr.before-revalidate")
 
 // answerGetAttr makes one attempt to fill in out. isOutdated means that a change has overtaken the attributes, and
 // that they must be fetched again.
@@ -221,7 +227,10 @@ func (f *FS) answerGetAttr(
 	// timeout, so that the kernel asks again, whether or not it applies this one.
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	err := n.Revalidate(ctx, r, &e.Attr, reading)
+	err := failRevalidation.Pass()
+	if err == nil {
+		err = n.Revalidate(ctx, r, &e.Attr, reading)
+	}
 	if errors.Is(err, kcache.ErrOutdated) {
 		return fuse.OK, true
 	}
@@ -378,7 +387,7 @@ func (f *FS) commit(ctx context.Context, h *fuse.InHeader, m mutation) (posix.At
 	// The kernel must not show the old link counts once other hosts can see the new ones.
 	for _, n := range m.nodes {
 		if n != nil {
-			n.Expire()
+			n.InvalidateFor(h.Pid)
 		}
 	}
 
@@ -694,7 +703,7 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.A
 	if in.Valid&(fuse.FATTR_MODE|fuse.FATTR_UID|fuse.FATTR_GID) != 0 {
 		resume := suspendLoans(n)
 		defer resume()
-		n.Expire()
+		n.InvalidateFor(in.Pid)
 	}
 	res, err := f.cfg.Volume.Mutate(ctx, cred, c)
 	if !errors.Is(err, syscall.EPERM) {

@@ -126,7 +126,7 @@ func (f *FS) changeXattr(cancel <-chan struct{}, h *fuse.InHeader, name string, 
 		n := f.inodes.find(h.NodeId)
 		resume := suspendLoans(n)
 		defer resume()
-		n.Expire()
+		n.InvalidateFor(h.Pid)
 	}
 	return f.mutate(cancel, h, mutation{op: ioprofile.OpXattr, cmd: c}, nil)
 }

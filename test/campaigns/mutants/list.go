@@ -689,13 +689,18 @@ var mutants = []mutant{
 	},
 	{
 		"a short read overtakes the size in a setattr", "internal/mount/fusefs/kcache/pages.go",
-		"if p.shrink.uncertain || p.ceiling.exists {", "if false {",
+		"as long as it lasts.\n\tif p.shrink.uncertain {", "as long as it lasts.\n\tif false {",
 		"./internal/mount/fusefs/kcache", "TestKnownRacesAfterDiscardedSize",
 	},
 	{
 		"a getattr goes back to an older version", "internal/mount/fusefs/kcache/pages.go",
 		"return c.stamp.version > a.DataVersion", "return false",
 		"./internal/mount/fusefs/kcache", "TestGetattrOvertakenByAnotherStartsOver",
+	},
+	{
+		"a getattr sends a size that it knows to be outdated", "internal/mount/fusefs/kcache/pages.go",
+		"if !r.mayRefetch() {", "if true {",
+		"./test/integration/posix", "TestSeekOvertakenByRemoteTruncation",
 	},
 	{
 		"an old kernel revives recalled attributes", "internal/mount/fusefs/kcache/attrs.go",

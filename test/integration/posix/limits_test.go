@@ -114,6 +114,27 @@ func TestCachedReadDuringOwnTruncation(t *testing.T) {
 		print(len(data), data[:8])`, "5 b'xxxxx'", c.Mount())
 }
 
+// The file has at least five bytes throughout the seek, so the kernel's size from before the growth is no valid result.
+func TestSeekOvertakenByRemoteTruncation(t *testing.T) {
+	e2e.NeedMount(t)
+	t.Parallel()
+	for kernel, failpoints := range listImitations() {
+		t.Run(kernel, func(t *testing.T) {
+			t.Parallel()
+			c := e2e.Up(t, 1)
+			c.Setenv("BENCHFS_FAILPOINTS=mount.getattr.before-revalidate=1*sleep(1s);" + failpoints)
+			runPython(t, `
+				import threading
+				os.mknod("f")
+				r = os.open(other + "f", os.O_RDONLY)
+				os.truncate("f", 9000)
+				t = threading.Timer(0.3, os.truncate, ["f", 5]); t.start()
+				size = os.lseek(r, 0, os.SEEK_END); t.join()
+				print(size in (5, 9000) or size, os.fstat(r).st_size)`, "True 5", c.Mount(), c.Mount())
+		})
+	}
+}
+
 // Another thread's stat leaves it uncertain whether the kernel has the size. An empty file has no byte to store.
 func TestOpenAfterRemoteTruncationToZero(t *testing.T) {
 	e2e.NeedMount(t)

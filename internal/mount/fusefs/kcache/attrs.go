@@ -17,7 +17,7 @@ const (
 	// whereas too little leaves stale data.
 	expirySlack = timing.LeaseSlack
 
-	// These bound the pauses of Expire, which polls for a thread that has to wake up. The first is about as
+	// These bound the pauses of InvalidateFor, which polls for a thread that has to wake up. The first is about as
 	// long as that takes on an idle host, and the last is long enough to leave a busy host its CPU.
 	minInvalidateDelay = 20 * time.Microsecond
 	maxInvalidateDelay = time.Millisecond
@@ -40,9 +40,9 @@ type attrState struct {
 	// lentUntil is when the kernel will have stopped using attributes without asking. It changes with each
 	// response that has a timeout.
 	lentUntil     instant
-	lentAt        instant // when the last such response was sent
-	accessPending bool    // the kernel may not have applied the mode and owner in last yet
-	accessTID     uint32  // the last thread that received them
+	borrowers     recentThreads // those that have received such a response
+	accessPending bool          // the kernel may not have applied the mode and owner in last yet
+	accessTID     uint32        // the last thread that received them
 	// ownerUncertain is set once another client has changed the owner or group. The kernel may
 	// discard responses, so it could still be approving operations for the previous owner.
 	ownerUncertain bool
@@ -120,8 +120,9 @@ func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration
 	if ttl > 0 {
 		// lentUntil must change even if this loan ends sooner than an earlier one, since that is how a concurrent
 		// endLoans notices it.
-		s.lentAt = n.conn.now()
-		s.lentUntil = max(s.lentUntil+1, s.lentAt+ttl+expirySlack)
+		now := n.conn.now()
+		s.borrowers.add(r.tid, now)
+		s.lentUntil = max(s.lentUntil+1, now+ttl+expirySlack)
 	}
 	return ttl
 }
@@ -151,41 +152,42 @@ func (n *Inode) DropStaleACL(a *posix.Attr) {
 // expireAttrs drops the cached attributes and ACLs. It never blocks.
 func (n *Inode) expireAttrs() fuse.Status { return n.conn.Notifier.InodeNotify(n.node, -1, 0) }
 
-// Invalidate returns once the kernel no longer uses the attributes that have been lent until now without asking.
-// Before Linux 5.11, that takes up to a grace if they have only just been lent.
-func (n *Inode) Invalidate() {
+// Invalidate returns once the kernel no longer uses the attributes that have been lent until now without asking. It
+// waits for a grace if a response is lowering the kernel's size, and before Linux 5.11 also after a recent loan.
+func (n *Inode) Invalidate() { n.InvalidateFor(unknownThread) }
+
+// InvalidateFor is like Invalidate during a request of thread tid. That thread has applied its own loans, so they need
+// no wait. Otherwise the lookups of a chmod or rename would delay the call itself on older kernels.
+func (n *Inode) InvalidateFor(tid uint32) {
 	// An earlier notification could be undone; see isRevivableLocked. Later loans are not waited for, since a mount
-	// with attr_timeout keeps making them.
+	// with attr_timeout keeps making them. They stay on record for the next recall.
 	n.mu.Lock()
-	mustWait := n.isRevivableLocked(n.conn.now())
-	appliedAt := n.attrs.lentAt + grace
+	now := n.conn.now()
+	mustWait := n.isRevivableLocked(tid, now)
+	appliedAt := n.attrs.borrowers[0].at + grace
 	n.mu.Unlock()
 	if mustWait {
 		n.conn.sleepUntil(appliedAt)
 	}
-	n.Expire()
-}
 
-// Expire is like Invalidate, but does not wait for a loan that an older kernel may still apply afterwards. That loan
-// stays on record for the next recall. Expire is for a request that changes the inode itself. The latest loan is
-// then nearly always the caller's own, which it has applied, and waiting would delay every such request by a grace.
-func (n *Inode) Expire() {
 	// This waits for another thread to apply a response; see endLoans.
 	delays := backoff.Exponential{Min: minInvalidateDelay, Max: maxInvalidateDelay}
-	for n.endLoans() == mustRepeat {
+	for n.endLoans(tid) == mustRepeat {
 		time.Sleep(delays.Next())
 	}
 }
 
-// TryInvalidate is like Invalidate, but returns false instead of waiting.
-func (n *Inode) TryInvalidate() bool { return n.endLoans() == loansEnded }
+// TryInvalidate is like Invalidate, but returns false instead of waiting. The kernel may then still use the
+// attributes, or begin to use them again.
+func (n *Inode) TryInvalidate() bool { return n.endLoans(unknownThread) == loansEnded }
 
-// isRevivableLocked reports whether a loan could outlast a notification that is sent now.
+// isRevivableLocked reports whether a loan to a thread other than tid could outlast a notification that is sent now.
 //
 // In older kernels, fuse_reverse_inval_inode does not advance attr_version. A thread that reaches
 // fuse_change_attributes after it revives the attributes with their full timeout.
-func (n *Inode) isRevivableLocked(now instant) bool {
-	return !n.conn.Kernel.discardsResponses && now < n.attrs.lentUntil && now < n.attrs.lentAt+grace
+func (n *Inode) isRevivableLocked(tid uint32, now instant) bool {
+	isInFlight := now < n.attrs.lentUntil && n.attrs.borrowers.hasOther(tid, now-grace+time.Nanosecond)
+	return !n.conn.Kernel.discardsResponses && isInFlight
 }
 
 // expiryResult tells what a notification has achieved.
@@ -197,8 +199,9 @@ const (
 	mustRepeat                 // the attributes have not expired, since a thread has yet to apply a response
 )
 
-// endLoans sends the notification that expires the attributes, if any have been lent. It never blocks.
-func (n *Inode) endLoans() expiryResult {
+// endLoans sends the notification that expires the attributes, if any have been lent. tid is as for InvalidateFor.
+// It never blocks.
+func (n *Inode) endLoans(tid uint32) expiryResult {
 	// Without a loan, the kernel asks before each use anyway. A notification would then only do harm, by discarding
 	// a response that carries the news of an earlier change.
 	n.mu.Lock()
@@ -208,7 +211,7 @@ func (n *Inode) endLoans() expiryResult {
 		n.mu.Unlock()
 		return loansEnded
 	}
-	isRevivable := n.isRevivableLocked(now)
+	isRevivable := n.isRevivableLocked(tid, now)
 
 	// A response is on its way to lower i_size, and must not be disturbed; see editAfterCeiling.
 	if now < n.pages.ceiling.appliedAt {

@@ -71,6 +71,14 @@ func TestOldKernelIsInvalidatedAfterLoanIsApplied(t *testing.T) {
 		f.Invalidate()
 		f.expectEvents("recall without a response in flight", "wait 20ms, expire")
 
+		lend()
+		f.InvalidateFor(reader)
+		f.Invalidate()
+		f.expectEvents("change by the thread that has the loan", "expire")
+		lend()
+		f.InvalidateFor(writer)
+		f.expectEvents("change by another thread", "wait 20ms, expire")
+
 		// A mount with attr_timeout keeps lending during a recall.
 		lend()
 		time.AfterFunc(grace/2, lend)

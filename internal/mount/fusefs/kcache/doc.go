@@ -15,6 +15,7 @@
 //     any applied attributes advance the inode's version; we say that they disturb the requests in flight.
 //     fuse_change_attributes then discards the response, and fuse_read_update_size does not lower i_size after a short
 //     read. Nothing tells the mount, and the waiting read, seek or permission check uses the previous values.
+//     Before Linux 5.8, an invalidation is no disturbance, so attributes in flight outlast it.
 //   - Both functions also do nothing while FUSE_I_SIZE_UNSTABLE is set. We call the size frozen then.
 //   - fuse_do_setattr, and fuse_iget for a create or link, apply their response however late the thread runs.
 //   - A notification can raise i_size (fuse_notify_store), but none lowers it.

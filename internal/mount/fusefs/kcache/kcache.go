@@ -72,7 +72,7 @@ func (r Request) Refetch() Request {
 }
 
 // maxRefetches bounds the attempts of a getattr. Each needs another change to overtake it, so one is nearly always
-// enough. But a metadata cache with a TTL can return the same outdated attributes for as long as the user has allowed.
+// enough. But a call must also end while another host keeps resizing the file faster than we can fetch its size.
 const maxRefetches = 8
 
 func (r Request) mayRefetch() bool { return r.refetches < maxRefetches }

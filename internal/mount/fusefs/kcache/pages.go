@@ -310,8 +310,9 @@ func (p *pageState) impose(tid uint32, size int64, now instant) {
 	}
 
 	// Until the thread runs, i_size may still be too large. Short reads must wait for that, since without the
-	// uncertainty they are no longer checked for disturbances.
-	if p.shrink.uncertain || p.ceiling.exists {
+	// uncertainty they are no longer checked for disturbances. A size that is certain sets no ceiling, or a series of
+	// truncations would hold up writes and recalls for as long as it lasts.
+	if p.shrink.uncertain {
 		p.ceiling.lower(size, now)
 	}
 

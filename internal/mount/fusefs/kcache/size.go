@@ -22,7 +22,8 @@ const (
 	peekTimeout = time.Second
 )
 
-// ErrOutdated means that the file is known to have changed since its attributes were fetched. See [Inode.Revalidate].
+// ErrOutdated means that the file has changed, or has been closed, since a getattr fetched its attributes.
+// See [Inode.Revalidate].
 var ErrOutdated = errors.New("the file has changed since its attributes were fetched")
 
 var errEvictStalled = fmt.Errorf("%w: cached pages cannot be evicted, because their I/O has stalled", syscall.EIO)
@@ -49,8 +50,8 @@ func (n *Inode) editPages(edit func(p *pageState, now instant)) {
 // editAfterCeiling is like editPages, but first waits until the kernel has applied the response that has set the
 // ceiling. It is for an edit that records a disturbance, which would make the kernel discard that response.
 func (n *Inode) editAfterCeiling(edit func(p *pageState, now instant)) {
-	// The test and the edit are one step, so that no short read is admitted in between. Afterwards, the recorded
-	// disturbance keeps such reads out. The wait repeats only if the ceiling has fallen meanwhile.
+	// The test and the edit are one step, so that no short read is admitted in between. Afterwards, mayPad decides
+	// by the recorded disturbance. The wait repeats only if the ceiling has fallen meanwhile.
 	for {
 		var delay time.Duration
 		n.editPages(func(p *pageState, now instant) {

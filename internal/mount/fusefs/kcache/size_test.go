@@ -240,6 +240,20 @@ func TestEvictionWaitsForShortReadToLowerSize(t *testing.T) {
 	})
 }
 
+func TestOnlyTruncationInDoubtDelaysWrites(t *testing.T) {
+	withFile(t, "abcdef", func(t *testing.T, f *fixture) {
+		f.shrinkInDoubt()
+		f.idle()
+		for i, want := range []string{"wait 20ms", ""} {
+			size := 2 - i
+			f.change(f.data[:size])
+			expect(t, "ftruncate", f.Truncate(t.Context(), f.conn.Begin(writer), int64(size)), nil)
+			f.write(writer, 0, "B", false)
+			f.expectEvents("write", want)
+		}
+	})
+}
+
 func TestShortReadOvertakenByAnotherFails(t *testing.T) {
 	withFile(t, "abcdef", func(t *testing.T, f *fixture) {
 		f.shrinkInDoubt()
@@ -434,7 +448,7 @@ func TestGetattrOvertakenByAnotherStartsOver(t *testing.T) {
 	})
 }
 
-// A metadata cache with a TTL returns the same attributes for every attempt.
+// Every attempt is overtaken by a truncation.
 func TestRefetchesAreBounded(t *testing.T) {
 	withFile(t, "", func(t *testing.T, f *fixture) {
 		f.open(reader, os.O_RDONLY)
