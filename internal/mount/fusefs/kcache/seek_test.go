@@ -266,7 +266,8 @@ func runSeeks(t *testing.T, kind kernelKind, rounds []seekRound, stats [][]callD
 				seekers.Go(func() { failures[i] = f.seek(t, firstSeeker+uint32(i), calls, round.Size) })
 			}
 			seekers.Wait()
-			if failure = cmp.Or(failures...); failure != "" {
+			failure = cmp.Or(failures...)
+			if failure != "" {
 				return
 			}
 		}
