@@ -416,7 +416,15 @@ func TestDrainPyTorch(t *testing.T) {
 			for i := range kills {
 				j.launch(job + example.FormatCommand(pytorch.Endless))
 				if i%10 != 9 { // those hit the start and the restore
-					resumed = append(resumed, j.awaitNumber("starting after epoch"))
+					epoch := j.awaitNumber("starting after epoch")
+					resumed = append(resumed, epoch)
+
+					// A slow machine completes hardly any epoch in the random time below. Half of the jobs therefore
+					// train for two epochs first, so that a lack of progress means that checkpoints were lost.
+					if i%2 == 0 {
+						line := fmt.Sprintf("epoch %d: loss", epoch+2)
+						j.await(line, func() bool { return strings.Contains(j.read("log"), line) })
+					}
 					time.Sleep(time.Duration(random.Int64N(int64(3 * time.Second))))
 				}
 				time.Sleep(time.Duration(random.Int64N(int64(2 * time.Second))))
