@@ -21,7 +21,7 @@ endif
 
 export TOOL = go tool -modfile=test/tools/go.mod
 # nfpm has too many dependencies for test/tools/go.mod.
-export NFPM ?= $(or $(shell command -v nfpm),go run github.com/goreleaser/nfpm/v2/cmd/nfpm@v2.48.0)
+export NFPM ?= $(or $(shell command -v nfpm),go run github.com/goreleaser/nfpm/v2/cmd/nfpm@v2.49.1)
 
 .NOTPARALLEL:
 .PHONY: help run build build-ucx dist test test-login test-e2e test-race test-long test-kernels test-rdma bench lint fmt generate clean

@@ -16,7 +16,7 @@ jobs:
     timeout-minutes: 70
     # The tests install Debian's packages, mount file systems and create namespaces.
     container:
-      image: golang:1.26-bookworm
+      image: golang:1.27-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5
@@ -36,7 +36,9 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-go@v6
         with:
-          go-version-file: go.mod
+          # The packages need the latest fixes of the standard library, whereas go.mod names the oldest release that works.
+          go-version: "1.27"
+          check-latest: true
       - uses: mamba-org/setup-micromamba@v2
       - name: Check that the changelog begins with this version
         run: test "$(grep -m 1 '^## ' CHANGELOG.md)" = "## ${GITHUB_REF_NAME#v}"

@@ -19,7 +19,7 @@ const (
 
 // idleMutexFraction applies between requests, and takes practically no samples. It must not be 0. With 0, the runtime
 // does not note when a goroutine starts to wait, and a waiter without that time erases the time of the next one
-// (semaRoot.dequeue in Go 1.26). The mutex profile would then omit the worst locks, whose queues have not emptied since
+// (semaRoot.dequeue in Go 1.27). The mutex profile would then omit the worst locks, whose queues have not emptied since
 // before the request. Noting the time costs under 0.1 µs for each wait that blocks.
 const idleMutexFraction = math.MaxInt32
 

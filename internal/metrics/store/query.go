@@ -40,10 +40,7 @@ type queryAPI struct {
 const lookback = timing.Lookback
 
 // promqlParser has all experimental syntax enabled, which does not affect standard queries.
-var promqlParser = parser.NewParser(parser.Options{
-	EnableExperimentalFunctions: true, ExperimentalDurationExpr: true,
-	EnableExtendedRangeSelectors: true, EnableBinopFillModifiers: true,
-})
+var promqlParser = parser.NewParser(parser.Options{EnableExperimentalFunctions: true, EnableBinopFillModifiers: true})
 
 // newEngine returns an engine without a query log, which therefore needs no Close.
 func newEngine(e *env, gate *admission.Gate) admission.Engine {
@@ -126,7 +123,7 @@ func runQuery(
 
 	// Preparing may wait for memory. If the context ends meanwhile, that is a timeout and not the fault of the
 	// query.
-	q, err := prepare(ctx, promql.NewPrometheusQueryOpts(r.FormValue("stats") == "all", lookback))
+	q, err := prepare(ctx, promql.NewPrometheusQueryOpts(r.FormValue("stats") == "all", lookback, nil))
 	if ctx.Err() != nil && errors.Is(err, ctx.Err()) {
 		return nil, err
 	} else if err != nil {

@@ -117,9 +117,10 @@ func newRuler(ctx context.Context, e *env, engine admission.Engine, c *cluster, 
 
 	// The durations are Prometheus' defaults.
 	ru.manager = rules.NewManager(&rules.ManagerOptions{
-		QueryFunc: ru.evaluate, Queryable: storage.QueryableFunc(current), Appendable: ru, NotifyFunc: ru.notifier.send,
-		Context: ctx, Logger: newSlogLogger(e.log), Registerer: e.registry, GroupLoader: ruleLoader{e.log},
-		Parser: promqlParser, OutageTolerance: time.Hour, ForGracePeriod: 10 * time.Minute, ResendDelay: time.Minute,
+		QueryFunc: ru.evaluate, Queryable: storage.QueryableFunc(current), AppendableV2: ru,
+		NotifyFunc: ru.notifier.send, Context: ctx, Logger: newSlogLogger(e.log), Registerer: e.registry,
+		GroupLoader: ruleLoader{e.log}, Parser: promqlParser,
+		OutageTolerance: time.Hour, ForGracePeriod: 10 * time.Minute, ResendDelay: time.Minute,
 	})
 	return ru
 }
@@ -153,8 +154,8 @@ func (ru *ruler) run(ctx context.Context) {
 	ru.notifier.pending.Wait()
 }
 
-// Appender implements [storage.Appendable] for the results of rules.
-func (ru *ruler) Appender(ctx context.Context) storage.Appender {
+// AppenderV2 implements [storage.AppendableV2] for the results of rules.
+func (ru *ruler) AppenderV2(ctx context.Context) storage.AppenderV2 {
 	a := &ruleAppender{in: ru.ingester}
 	origin, _ := ctx.Value(promql.QueryOrigin{}).(map[string]any)
 	if group, _ := origin["ruleGroup"].(map[string]string); group["file"] == builtinRulesName {
@@ -163,26 +164,20 @@ func (ru *ruler) Appender(ctx context.Context) storage.Appender {
 	return a
 }
 
-// ruleAppender buffers the results of one rule. It implements only the storage.Appender methods
-// that the rule manager calls.
+// ruleAppender buffers the results of one rule.
 type ruleAppender struct {
-	storage.Appender
 	in     *ingester
 	sender admission.Sender
 	collector
 }
 
-func (a *ruleAppender) SetOptions(*storage.AppendOptions) {}
-func (a *ruleAppender) Rollback() error                   { return nil }
+func (a *ruleAppender) Rollback() error { return nil }
 
-func (a *ruleAppender) Append(_ storage.SeriesRef, ls labels.Labels, t int64, v float64) (storage.SeriesRef, error) {
-	return a.collector.Append(0, ls, point{t: t, v: v})
-}
-
-func (a *ruleAppender) AppendHistogram(
-	_ storage.SeriesRef, ls labels.Labels, t int64, h *histogram.Histogram, fh *histogram.FloatHistogram,
+func (a *ruleAppender) Append(
+	_ storage.SeriesRef, ls labels.Labels, _, t int64, v float64,
+	h *histogram.Histogram, fh *histogram.FloatHistogram, _ storage.AOptions,
 ) (storage.SeriesRef, error) {
-	return a.collector.Append(0, ls, point{t: t, h: h, fh: fh})
+	return a.collector.Append(0, ls, point{t: t, v: v, h: h, fh: fh})
 }
 
 func (a *ruleAppender) Commit() error {

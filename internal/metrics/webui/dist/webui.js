@@ -1,4 +1,4 @@
-/* Sources: webui/app, 1c195cb8f27bb136
+/* Sources: webui/app, e5908163b77495dd
 preact
 The MIT License (MIT)
 
