@@ -349,7 +349,7 @@ func TestAppendersDoNotOverwriteEachOther(t *testing.T) {
 	data, err := d.dial(t).ReadFile("log")
 	must(t, err)
 	next := [writers]int{}
-	for _, line := range bytes.Split(bytes.TrimSuffix(data, []byte("\n")), []byte("\n")) {
+	for line := range bytes.SplitSeq(bytes.TrimSuffix(data, []byte("\n")), []byte("\n")) {
 		var w, i int
 		if _, err := fmt.Sscanf(string(line), "%d %04d", &w, &i); err != nil || i != next[w] {
 			t.Fatalf("line %q, want number %d of writer %d", line, next[w], w)

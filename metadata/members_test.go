@@ -99,7 +99,7 @@ func TestNextVoterChange(t *testing.T) {
 			var all []memberStatus
 			for i, m := range tt.members {
 				s := memberStatus{
-					Server: raft.Server{ID: raft.ServerID(fmt.Sprint(i))}, self: m == 'L', alive: m != 'v' && m != 'x',
+					ID: raft.ServerID(fmt.Sprint(i)), self: m == 'L', alive: m != 'v' && m != 'x',
 					caughtUp: m == 'n',
 				}
 				if !strings.ContainsRune("LVv", m) {

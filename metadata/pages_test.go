@@ -13,9 +13,9 @@ import (
 func TestDeletionIsForgottenAfterLoad(t *testing.T) {
 	s := &dataStates{replica: newReplica(Config{}), follower: &Follower{}}
 	s.follower.control.Store(&wire.Control{})
-	deleted := command.DataRun{Count: wire.PageInodes, DataState: command.DataState{MinToken: command.DeletedToken}}
+	deleted := command.DataRun{Count: wire.PageInodes, MinToken: command.DeletedToken}
 	s.follower.pages.put(0,
-		&page{&wire.DataStatesReply{Position: wire.Position{Epoch: 1}, Runs: []command.DataRun{deleted}}, time.Now()})
+		&page{&wire.DataStatesReply{Epoch: 1, Runs: []command.DataRun{deleted}}, time.Now()})
 	if token, _, err := s.MinToken(7); token != command.DeletedToken || err != nil {
 		t.Fatalf("before the load: token %d, %v", token, err)
 	}

@@ -345,8 +345,7 @@ func TestTimeoutExposesBrokenConnection(t *testing.T) {
 		if _, err := rpc.Call(t.Context(), h.client, h.addr, echo, &text{}); !errors.Is(err, rpc.ErrUnknown) {
 			t.Errorf("Call = %v, want an unknown outcome", err)
 		}
-		time.Sleep(time.Second)
-		synctest.Wait()
+		synctest.Sleep(time.Second)
 		expectMetric(t, reg, `benchfs_rpc_connections`, 0)
 	})
 }

@@ -164,7 +164,7 @@ func populate(b *testing.B, s *Store, chunks int) {
 		id := chunkmeta.ID{Ino: posix.Ino(i / 4), Index: i % 4}
 		e := mutation{
 			rangeLock: s.locks.lock(s.index, id, 0, 1),
-			record:    record{Kind: kindUpdate, ID: id, End: 1, Sums: []uint32{uint32(i)}}, reserved: 1,
+			Kind:      kindUpdate, ID: id, End: 1, Sums: []uint32{uint32(i)}, reserved: 1,
 		}
 		spans, err := s.allocateSectors(b.Context(), allocRequest{count: 1, near: noSector})
 		must(b, err)

@@ -50,8 +50,7 @@ func LoadMatrix(name string) (*Matrix, error) {
 	// make two cases measure the same thing.
 	m := &Matrix{Rounds: 4, Port: 22051}
 	if err := toml.NewDecoder(bytes.NewReader(text)).DisallowUnknownFields().Decode(m); err != nil {
-		var unknown *toml.StrictMissingError
-		if errors.As(err, &unknown) {
+		if unknown, ok := errors.AsType[*toml.StrictMissingError](err); ok {
 			return nil, fmt.Errorf("%s: unknown key %q", name, strings.Join(unknown.Errors[0].Key(), "."))
 		}
 		return nil, fmt.Errorf("%s: %w", name, err)

@@ -67,7 +67,7 @@ func TestNoLimitsOnSeveralHosts(t *testing.T) {
 	}
 
 	for _, isRemote := range []bool{false, true} {
-		target := Target{Nodes: []TargetNode{{}, {Daemon: admin.Daemon{Remote: isRemote}}}}
+		target := Target{Nodes: []TargetNode{{}, {Remote: isRemote}}}
 		if target.hasRemoteNode() != isRemote {
 			t.Errorf("hasRemoteNode is wrong for %+v", target.Nodes)
 		}

@@ -51,7 +51,7 @@ func (v *Volume) MutateAsync(ctx context.Context, by Caller, cmd command.Command
 func (v *Volume) CreateAsync(
 	ctx context.Context, by Caller, at command.At, flag int, mode, umask posix.Mode,
 ) (*Handle, Lease) {
-	h := &Handle{sessions: v.sessions, opener: opener{cred: by.Cred}, flag: flag}
+	h := &Handle{sessions: v.sessions, cred: by.Cred, flag: flag}
 	lease := v.beginLease()
 	r, err := v.applyAsync(ctx, by, &command.Create{
 		At: at, Mode: syscall.S_IFREG | mode.Perm(), Umask: umask, Exclusive: true,

@@ -18,11 +18,11 @@ import (
 func dialWithReportResult(t *testing.T, errno syscall.Errno, failure error) (*Volume, *sessionState) {
 	server := fakenode.NewServer()
 	rpc.Handle(server, wire.KeepAlive, func(context.Context, *wire.KeepAliveRequest) (*wire.KeepAliveReply, error) {
-		return &wire.KeepAliveReply{StreamReply: wire.StreamReply{TTLMs: 3600_000}}, nil
+		return &wire.KeepAliveReply{TTLMs: 3600_000}, nil
 	})
 	rpc.Handle(server, wire.Mutate(command.KindReportWrites),
 		func(context.Context, *command.Entry) (*wire.MutateReply, error) {
-			return &wire.MutateReply{Result: command.Result{Errno: errno}}, failure
+			return &wire.MutateReply{Errno: errno}, failure
 		})
 	v, err := Dial(t.Context(), Config{Servers: []string{fakenode.Addr}, Transport: fakenode.Serve(t, server)})
 	if err != nil {

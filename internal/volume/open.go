@@ -36,7 +36,7 @@ func (v *Volume) Open(
 
 	// This runs again if the session turns out to have expired, so it starts with a fresh handle.
 	err = v.withSession(ctx, func(s *sessionState) error {
-		h = &Handle{sessions: v.sessions, opener: opener{cred: cred}, flag: flag, account: b.Account}
+		h = &Handle{sessions: v.sessions, cred: cred, flag: flag, account: b.Account}
 
 		// These flags modify the file system, which a process that has lost a lock must not do.
 		if flag&(os.O_CREATE|os.O_TRUNC) != 0 {
@@ -263,7 +263,7 @@ func (h *Handle) openRead(ctx context.Context, s *sessionState, at command.At) e
 // caller must call [Handle.PrepareWrite] before each modification.
 func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino, flag int) *Handle {
 	s := v.findCachingSession()
-	h := &Handle{sessions: v.sessions, opener: opener{cred: cred}, flag: flag}
+	h := &Handle{sessions: v.sessions, cred: cred, flag: flag}
 	h.account = v.Usage.Find(ctx, cred, command.At{Dir: ino})
 
 	// The leader does not take a restricted client's word that it has a file open, so that client must open it

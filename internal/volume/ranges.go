@@ -128,7 +128,7 @@ func (h *Handle) fillHoles(ctx context.Context, off, end, size int64, keepSize b
 		// Writing zeros could destroy what another client has just written into the hole. An update that changes
 		// nothing cannot.
 		n := min(fillBytes-off%fillBytes, end-off)
-		rewrite := &rangeEdit{Range: command.Range{Off: off, End: off + n}, edit: func([]byte) {}}
+		rewrite := &rangeEdit{Off: off, End: off + n, edit: func([]byte) {}}
 		if err := h.updateAlone(ctx, rewrite, keepSize); err != nil {
 			return err
 		}

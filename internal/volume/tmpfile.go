@@ -16,7 +16,7 @@ func (v *Volume) CreateTmpfile(
 ) (h *Handle, err error) {
 	charged := v.Usage.Find(ctx, cred, dir)
 	err = v.withSession(ctx, func(s *sessionState) error {
-		h = &Handle{sessions: v.sessions, opener: opener{cred: cred}, flag: os.O_WRONLY, account: charged}
+		h = &Handle{sessions: v.sessions, cred: cred, flag: os.O_WRONLY, account: charged}
 		return h.initWriter(ctx, s, &command.Create{At: dir, Mode: 0o600, Write: true, Tmpfile: true, Layout: layout})
 	})
 	if err != nil {

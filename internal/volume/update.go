@@ -97,7 +97,7 @@ type updateQueue struct {
 // Concurrent calls on a handle take turns. Those in one batch run together under the context of the oldest, and those
 // in one window share a result. So all calls must be made for the same user, and be canceled together.
 func (h *Handle) Update(ctx context.Context, off int64, n int, edit func([]byte)) error {
-	own := &rangeEdit{Range: command.Range{Off: off, End: off + int64(n)}, edit: edit, wake: make(chan struct{})}
+	own := &rangeEdit{Off: off, End: off + int64(n), edit: edit, wake: make(chan struct{})}
 	err := h.updateInBatch(ctx, own)
 
 	// A full target refuses a window that fills a hole, but would accept those of its ranges that only overwrite.

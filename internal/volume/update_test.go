@@ -18,7 +18,7 @@ func TestBatchHasDisjointWindowsThatFitOneRequest(t *testing.T) {
 		for range rapid.IntRange(1, 100).Draw(t, "count") {
 			off := page * rapid.Int64Range(0, 1500).Draw(t, "page")
 			end := off + rapid.Int64Range(1, 20*page).Draw(t, "length")
-			waiting = append(waiting, &rangeEdit{Range: command.Range{Off: off, End: end}})
+			waiting = append(waiting, &rangeEdit{Off: off, End: end})
 		}
 
 		q := updateQueue{waiting: slices.Clone(waiting)}

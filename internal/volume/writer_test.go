@@ -49,8 +49,7 @@ func newReportingSession(t *testing.T) (_ *sessionState, lastReport func() comma
 	s := v.newSession(1)
 	s.Start()
 	return s, func() command.WriteReport {
-		time.Sleep(100 * time.Millisecond) // the batching delay
-		synctest.Wait()
+		synctest.Sleep(100 * time.Millisecond) // the batching delay
 		return *cmp.Or(last.Swap(nil), &command.WriteReport{})
 	}
 }

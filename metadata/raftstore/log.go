@@ -281,7 +281,7 @@ func (l *diskLog) DeleteRange(first, last uint64) error {
 
 	// A deleted suffix conflicts with the leader's log, and must not come back. Segments are append-only, so a
 	// record says that, and it must be durable before any file is removed.
-	if err := l.writeRecords([]record{{Log: raft.Log{Index: first}, truncate: true}}); err != nil {
+	if err := l.writeRecords([]record{{Index: first, truncate: true}}); err != nil {
 		return err
 	}
 	return l.removeObsoleteSegments()

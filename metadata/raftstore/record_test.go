@@ -3,14 +3,12 @@ package raftstore
 import (
 	"errors"
 	"testing"
-
-	"github.com/hashicorp/raft"
 )
 
 // FuzzFrames parses arbitrary segments. A record appended at the reported end must be readable.
 func FuzzFrames(f *testing.F) {
-	first, _ := appendFrame(nil, 0, &record{Log: raft.Log{Index: 1, Term: 1, Data: []byte("data")}})
-	second, _ := appendFrame(nil, int64(len(first)), &record{Log: raft.Log{Index: 1}, truncate: true})
+	first, _ := appendFrame(nil, 0, &record{Index: 1, Term: 1, Data: []byte("data")})
+	second, _ := appendFrame(nil, int64(len(first)), &record{Index: 1, truncate: true})
 	f.Add(first)
 	f.Add(append(first, second...))
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -30,7 +28,7 @@ func FuzzFrames(f *testing.F) {
 
 // A corrupt frame is a torn write only if no later write follows it.
 func TestCorruptFrame(t *testing.T) {
-	r := &record{Log: raft.Log{Index: 1, Term: 1, Data: make([]byte, 100)}}
+	r := &record{Index: 1, Term: 1, Data: make([]byte, 100)}
 	corrupt, _ := appendFrame(nil, 0, r)
 	corrupt[len(corrupt)/2] ^= 1
 	ignore := func(int64, int, *record) {}

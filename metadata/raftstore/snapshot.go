@@ -278,7 +278,7 @@ func verifyChecksum(f vfs.File) error {
 func (s *SnapshotStore) Create(
 	version raft.SnapshotVersion, index, term uint64, conf raft.Configuration, confIndex uint64, _ raft.Transport,
 ) (raft.SnapshotSink, error) {
-	k := &snapshotSink{store: s, syncedWriter: syncedWriter{latchError: s.latchError}, receiver: &fileReceiver{}}
+	k := &snapshotSink{store: s, latchError: s.latchError, receiver: &fileReceiver{}}
 	k.meta.SnapshotMeta = raft.SnapshotMeta{
 		Version: version, ID: fmt.Sprintf("%d-%d", term, index), Index: index, Term: term, Configuration: conf,
 		ConfigurationIndex: confIndex,

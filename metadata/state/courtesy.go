@@ -34,7 +34,7 @@ func (c *applier) endLocks(ended map[uint64]bool, expired bool) {
 	unfenced := sync.OnceValue(c.listUnfencedSessions)
 	for session := range ended { // the order has no effect
 		isOwn := func(l lockKey) bool { return l.session == session }
-		for _, l := range listWhile(c.locks.indexes[bySession].BTreeG, lockKey{lock: lock{session: session}}, isOwn) {
+		for _, l := range listWhile(c.locks.indexes[bySession].BTreeG, lockKey{session: session}, isOwn) {
 			c.locks.Delete(l.lock)
 			if expired || unfenced()[session] {
 				c.courtesy.Set(courtesyLock{l.lock, c.now})

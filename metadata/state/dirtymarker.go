@@ -53,7 +53,7 @@ func (c *applier) addDirtyMarker(ino posix.Ino, id uint64) {
 	s, live := c.sessions.Get(session{id: id})
 	if live && c.cluster.FeatureVersion >= version.FeatureSnapshots {
 		c.dirtyMarkers.Set(dirtyMarker{
-			DirtyMarker: command.DirtyMarker{Ino: ino, Session: id, Version: c.version}, client: s.client,
+			Ino: ino, Session: id, Version: c.version, client: s.client,
 		})
 	}
 }
@@ -61,7 +61,7 @@ func (c *applier) addDirtyMarker(ino posix.Ino, id uint64) {
 // addStranded is addDirtyMarker for the calling session, which has buffered writes that need a new delegation.
 func (c *applier) addStranded(ino posix.Ino) {
 	c.addDirtyMarker(ino, c.Session)
-	if d, ok := c.dirtyMarkers.Get(dirtyMarker{DirtyMarker: command.DirtyMarker{Ino: ino, Session: c.Session}}); ok {
+	if d, ok := c.dirtyMarkers.Get(dirtyMarker{Ino: ino, Session: c.Session}); ok {
 		d.stranded = true
 		c.dirtyMarkers.Set(d)
 	}
@@ -85,14 +85,14 @@ func (c *applier) recordDiscard(f *command.WriteReport) {
 		// Buffered writes are always covered by their delegation, or by the dirty marker that it has left. If both are
 		// gone, this report is late: the file has been emptied, or the loss has been accepted or recorded at an expiry.
 		w, _ := c.writers.Get(writer{ino: f.Ino, session: c.Session})
-		key := dirtyMarker{DirtyMarker: command.DirtyMarker{Ino: f.Ino, Session: c.Session}}
+		key := dirtyMarker{Ino: f.Ino, Session: c.Session}
 		_, isMarked := c.dirtyMarkers.Get(key)
 		lost = lost || isMarked || w.grant.Since == f.Discarded || w.lost.id != 0
 	}
 
 	if lost && c.tracksLosses {
 		c.dirtyMarkers.Set(dirtyMarker{
-			DirtyMarker: command.DirtyMarker{Ino: f.Ino, Version: c.version}, client: c.sess.client, expired: true,
+			Ino: f.Ino, Version: c.version, client: c.sess.client, expired: true,
 		})
 	}
 }
@@ -194,7 +194,7 @@ func (c *applier) purgeDirtyMarkers(ino posix.Ino) {
 }
 
 func (t *tables) listDirtyMarkersOf(ino posix.Ino) []dirtyMarker {
-	return listWhile(t.dirtyMarkers, dirtyMarker{DirtyMarker: command.DirtyMarker{Ino: ino}},
+	return listWhile(t.dirtyMarkers, dirtyMarker{Ino: ino},
 		func(d dirtyMarker) bool { return d.Ino == ino })
 }
 

@@ -46,10 +46,10 @@ func recordLog(t *testing.T) (log []byte) {
 		create := &command.Create{
 			At: root(fmt.Sprint(i)), Write: true, Layout: placement.Layout{Replicas: uint8(i%3 + 1), LocalFirst: true},
 		}
-		record(command.Entry{Header: command.Header{Session: session, Seq: m.index}, Cmd: create})
+		record(command.Entry{Session: session, Seq: m.index, Cmd: create})
 	}
 	recordReleasedFiles(t, m, func(cmd command.Command) command.Result {
-		r := record(command.Entry{Header: command.Header{Session: session, Seq: m.index}, Cmd: cmd})
+		r := record(command.Entry{Session: session, Seq: m.index, Cmd: cmd})
 		if r.Errno != 0 {
 			t.Fatalf("%s: %v", cmd.Kind(), r.Errno)
 		}

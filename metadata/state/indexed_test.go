@@ -65,11 +65,11 @@ func TestLockRequestExaminesFewLocks(t *testing.T) {
 	for i := range int64(1000) {
 		s.data().locks.Set(lock{
 			session: uint64(i + 1),
-			Lock:    command.Lock{Ino: 2, Type: command.ReadLock, Start: 1 << 40, End: math.MaxInt64},
+			Ino:     2, Type: command.ReadLock, Start: 1 << 40, End: math.MaxInt64,
 		})
 		s.data().locks.Set(lock{
 			session: uint64(i + 1),
-			Lock:    command.Lock{Ino: 2, Type: command.WriteLock, Start: i * 100, End: i*100 + 99},
+			Ino:     2, Type: command.WriteLock, Start: i * 100, End: i*100 + 99,
 		})
 	}
 	for _, want := range []command.Lock{

@@ -71,7 +71,7 @@ func (c *applier) absorbLocks(want *lock) (ok bool) {
 	if len(listConflicts(c.courtesy, want))+len(c.findUnfenced(map[uint64]bool{want.session: true})) > 0 {
 		return false
 	}
-	first := lockKey{lock: lock{session: want.session, Lock: command.Lock{Ino: want.Ino}}}
+	first := lockKey{session: want.session, Ino: want.Ino}
 	isOwn := func(l lockKey) bool { return l.session == want.session && l.Ino == want.Ino }
 	for _, l := range listWhile(c.locks.indexes[bySession].BTreeG, first, isOwn) {
 		if l.Flock == want.Flock {
@@ -147,7 +147,7 @@ func (t *tables) splitsLock(unlock lock) bool {
 }
 
 func (c *applier) releaseInodeLocks(ino posix.Ino) {
-	first := courtesyLock{lock: lock{Lock: command.Lock{Ino: ino}}}
+	first := courtesyLock{Ino: ino}
 	for _, l := range listWhile(c.locks.BTreeG, first.lock, func(l lock) bool { return l.Ino == ino }) {
 		c.locks.Delete(l)
 	}

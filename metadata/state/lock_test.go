@@ -133,7 +133,7 @@ func TestCourtesyLocks(t *testing.T) {
 			for i := range int64(maxCourtesyLocks - 1) {
 				m.data().locks.Set(lock{
 					session: h.Session,
-					Lock:    command.Lock{Ino: ino, Type: command.ReadLock, Start: 100 + i, End: 100 + i},
+					Ino:     ino, Type: command.ReadLock, Start: 100 + i, End: 100 + i,
 				})
 			}
 			m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{h.Session}})

@@ -64,7 +64,7 @@ func scanCandidates[T any](t indexedTree[T, lockKey], want *lock, visit func(loc
 			// The key's end only has to put it into this length class. An overflow is harmless, because lengthClass
 			// subtracts the start again.
 			end := start + int64(uint64(1)<<class>>1)
-			from := lock{Lock: command.Lock{Ino: want.Ino, Flock: want.Flock, Type: kind, Start: start, End: end}}
+			from := lock{Ino: want.Ino, Flock: want.Flock, Type: kind, Start: start, End: end}
 			next := lengthClasses
 			t.indexes[byRange].Ascend(lockKey{lock: from}, func(l lockKey) bool {
 				// As on Linux, flock(2) locks and record locks do not interact.

@@ -12,7 +12,6 @@ import (
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
-	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // describeNode returns the join of node i in the given boot of its machine.
@@ -212,7 +211,7 @@ func TestSyncedAcrossRestart(t *testing.T) {
 func TestInodeHoldsPinnedSlots(t *testing.T) {
 	const base = placement.MaxGroups
 	for _, pinned := range []placement.Stripe{{}, {base}, {2*base - 1, base, base + 1<<16, base + 1<<17 + 5}} {
-		n, l := inode{Attr: posix.Attr{Ino: 2}},
+		n, l := inode{Ino: 2},
 			placement.Layout{ChunkBytes: placement.MaxChunkBytes, Replicas: 3, Pinned: pinned}
 		n.setLayout(l)
 		if n.layout() != l {

@@ -224,7 +224,7 @@ func TestCountLargeTree(t *testing.T) {
 		}
 	}
 	finish()
-	m.data().chargeTrees([]posix.Ino{posix.RootIno}, command.TreeUsage{Usage: Usage{Bytes: 1}}, 1)
+	m.data().chargeTrees([]posix.Ino{posix.RootIno}, command.TreeUsage{Bytes: 1}, 1)
 	m.data().usage[5] = Usage{Files: 1}
 	if found := m.Freeze().Check(); len(found) != 2 || found[0].Kind != WrongUsage || found[1].Kind != WrongUsage {
 		t.Errorf("Check = %+v, want two wrong counters", found)

@@ -123,7 +123,7 @@ func (c *applier) copyAttrs(n, from *inode) {
 
 // isLocked reports whether any session holds a lock on ino.
 func (t *tables) isLocked(ino posix.Ino) (locked bool) {
-	t.locks.Ascend(lock{Lock: command.Lock{Ino: ino}}, func(l lock) bool {
+	t.locks.Ascend(lock{Ino: ino}, func(l lock) bool {
 		locked = l.Ino == ino
 		return false
 	})

@@ -160,7 +160,7 @@ func (c *applier) updateWriting(n *inode) {
 }
 
 func (c *applier) setSize(n *inode, size int64) {
-	c.chargeTrees(c.findTreesOf(n), command.TreeUsage{Usage: Usage{Bytes: size - n.Size}}, 1)
+	c.chargeTrees(c.findTreesOf(n), command.TreeUsage{Bytes: size - n.Size}, 1)
 	c.accountInode(n, -1)
 	n.Size = size
 	c.accountInode(n, 1)

@@ -23,8 +23,8 @@ func (f *fixture) overwrite(at wire.ChunkAddr, version uint64, data string) {
 func (f *fixture) readSnapshot(at wire.ChunkAddr, snapshot uint64) (string, error) {
 	p := make([]byte, chunkBytes)
 	r := &wire.ReadHeldRequest{
-		ReadChunkRequest: wire.ReadChunkRequest{ChunkAddr: at, Len: chunkBytes},
-		AsOf:             wire.AsOf{Snapshot: snapshot, Epoch: 2},
+		ChunkAddr: at, Len: chunkBytes,
+		AsOf: wire.AsOf{Snapshot: snapshot, Epoch: 2},
 	}
 	_, n, err := rpc.CallBulk(f.Context(), f.cfg.RPC, nodeAddr, wire.ReadHeld, r, nil, p)
 	return string(p[:n]), err

@@ -139,7 +139,7 @@ func TestUndoneOverwriteIsFound(t *testing.T) {
 		f.wantEqual(f.write(chunkAt(5, 0), 0, fullSector).Overwrite, uint64(0)) // its loss would leave a hole
 		overwrite := func(off int64) command.Overwrite {
 			number := f.write(chunkAt(5, 0), off, "y").Overwrite
-			return command.Overwrite{Client: 1, Number: number, Range: command.Range{Off: off, End: off + 1}}
+			return command.Overwrite{Client: 1, Number: number, Off: off, End: off + 1}
 		}
 		kept := overwrite(1)
 		mustCall(f, wire.SyncChunks, &wire.SyncChunksRequest{Target: 1})
@@ -209,8 +209,7 @@ func TestFlushedVersionNeedsAFlush(t *testing.T) {
 		for _, version := range []uint64{7, 8} {
 			f.write(chunkAt(5, 0), 0, "data")
 			f.cluster.flushVersion.Store(version)
-			time.Sleep(2 * flushInterval)
-			synctest.Wait()
+			synctest.Sleep(2 * flushInterval)
 			f.wantEqual(f.storage.TargetUsage(f.cluster.m)[0].Flushed, uint64(7))
 			f.faults.Inject(faultfs.Fault{Op: faultfs.Sync, Err: syscall.EIO})
 		}

@@ -21,7 +21,7 @@ func TestFindID(t *testing.T) {
 		m := &placement.Map{}
 		for i, instance := range tt.instances {
 			m.Targets = append(m.Targets, placement.Target{
-				ID: placement.TargetID(i + 1), Node: "a", Directory: placement.Directory{Instance: instance},
+				ID: placement.TargetID(i + 1), Node: "a", Instance: instance,
 			})
 		}
 		if id, ok := own.findID(m, "a"); id != tt.want || ok != (tt.want != 0) {

@@ -80,8 +80,7 @@ func (l *testLeader) run(d time.Duration, alive string) placement.Target {
 				check(l.t, err)
 			}
 		}
-		time.Sleep(timing.HeartbeatInterval)
-		synctest.Wait()
+		synctest.Sleep(timing.HeartbeatInterval)
 	}
 	return l.cfg.Meta.Map().Targets[1]
 }

@@ -19,7 +19,7 @@ func TestLockQueueIsPerFile(t *testing.T) {
 		first bool
 	}{{2, true}, {3, true}, {2, false}} {
 		turn, _ := q.join(s,
-			state.SessionLock{Session: uint64(i + 1), Lock: command.Lock{Ino: x.ino, Type: command.WriteLock}}, true)
+			state.SessionLock{Session: uint64(i + 1), Ino: x.ino, Type: command.WriteLock}, true)
 		if got := hasTurn(turn); got != x.first {
 			t.Errorf("waiter %d is first: %t", i, got)
 		}
@@ -43,7 +43,7 @@ func TestLockQueueWakesCompatibleWaiters(t *testing.T) {
 	for i, kind := range []uint8{
 		command.WriteLock, command.WriteLock, command.ReadLock, command.ReadLock, command.WriteLock,
 	} {
-		want := state.SessionLock{Session: uint64(i + 1), Lock: command.Lock{Ino: 2, Type: kind}}
+		want := state.SessionLock{Session: uint64(i + 1), Ino: 2, Type: kind}
 		turn, _ := q.join(s, want, true)
 		wants, turns = append(wants, want), append(turns, turn)
 	}

@@ -17,7 +17,7 @@ func TestRecallAfterUnforeseenRename(t *testing.T) {
 	c := newCrowd(t, 1)
 	apply := func(cmd command.Command) posix.Ino {
 		t.Helper()
-		r, err := c.cfg.Meta.Apply(c.ctx, &command.Entry{Header: command.Header{Session: c.ids[0]}, Cmd: cmd})
+		r, err := c.cfg.Meta.Apply(c.ctx, &command.Entry{Session: c.ids[0], Cmd: cmd})
 		if err != nil || r.Errno != 0 {
 			t.Fatalf("%s: %v, %v", cmd.Kind(), err, r.Errno)
 		}

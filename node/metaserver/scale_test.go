@@ -88,7 +88,7 @@ func newCrowd(tb testing.TB, sessions int) *crowd {
 }
 
 func (c *crowd) do(i int, cmd command.Command) error {
-	_, err := c.mutate(c.ctx, &command.Entry{Header: command.Header{Session: c.ids[i]}, Cmd: cmd})
+	_, err := c.mutate(c.ctx, &command.Entry{Session: c.ids[i], Cmd: cmd})
 	return err
 }
 
@@ -104,7 +104,7 @@ func (c *crowd) mount(i int) error {
 // openOutput skips the recall with which the leader would ask other writers for the size.
 func (c *crowd) openOutput(i int) error {
 	apply := func(cmd command.Command) error {
-		r, err := c.cfg.Meta.Apply(c.ctx, &command.Entry{Header: command.Header{Session: c.ids[i]}, Cmd: cmd})
+		r, err := c.cfg.Meta.Apply(c.ctx, &command.Entry{Session: c.ids[i], Cmd: cmd})
 		if err == nil && r.Errno != 0 {
 			err = r.Errno
 		}

@@ -27,7 +27,7 @@ type testAppend struct {
 // run retries like a client, and checks that every member has the record at the offset that was returned.
 func (a *testAppend) run(ctx context.Context, t *testing.T, sim *simulation) {
 	r := &wire.WriteChunkRequest{
-		ChunkAddr: wire.ChunkAddr{Target: 1, Epoch: 1, Chunk: chunk, Layout: layout},
+		Target: 1, Epoch: 1, Chunk: chunk, Layout: layout,
 		RequestID: chunkmeta.RequestID{Client: a.client, Number: 1, OldestPending: 1}, Off: a.minOff,
 	}
 	off, _, err := sim.members[0].Append(ctx, r, []byte(a.text))

@@ -57,7 +57,7 @@ func (t *Target) applyAndReplicate(
 	version := t.assignVersion(at, chain.Epoch, prev, &mut)
 	t.markDirty(at.Chunk, version)
 	r := &wire.ReplicateRequest{
-		ChunkAddr: *at, Stamp: chunkmeta.Stamp{Version: version, History: mut.history}, Change: mut.kind,
+		ChunkAddr: *at, Version: version, History: mut.history, Change: mut.kind,
 		Prev: prev, Token: mut.token, Off: mut.off, Len: mut.n, Extents: mut.extents, Sync: mut.sync,
 	}
 

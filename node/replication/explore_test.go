@@ -241,8 +241,7 @@ func (e *explorer) chooseStep(names []string, prioritySeed uint64) int {
 
 // waitIdle returns when the simulation cannot progress without another step.
 func (sim *simulation) waitIdle() {
-	time.Sleep(2 * noticeDelay)
-	synctest.Wait()
+	synctest.Sleep(2 * noticeDelay)
 }
 
 // enabledSteps returns the currently possible steps by name.

@@ -118,7 +118,7 @@ func TestPipelinedWriteBehindSlowPredecessors(t *testing.T) {
 // scatter writes value to both bytes of the chunk, as two extents, and retries until it succeeds.
 func (u *simClient) scatter(value byte) (synced bool) {
 	r := &wire.WriteChunkRequest{
-		ChunkAddr: wire.ChunkAddr{Target: 1, Epoch: 1, Chunk: chunk, Layout: layout},
+		Target: 1, Epoch: 1, Chunk: chunk, Layout: layout,
 		RequestID: chunkmeta.RequestID{Client: uint64(u.id), Number: 1, OldestPending: 1},
 		Extents:   []chunkmeta.Extent{{Off: 0, Len: 1}, {Off: 1, Len: 1}}, Sync: true,
 	}

@@ -293,7 +293,7 @@ func (s *resyncer) copyChunk(ctx context.Context, id chunkmeta.ID, l placement.L
 		return err
 	}
 	defer unlock()
-	r := &wire.ReplicateRequest{ChunkAddr: wire.ChunkAddr{Epoch: chain.Epoch, Chunk: id, Layout: l}}
+	r := &wire.ReplicateRequest{Epoch: chain.Epoch, Chunk: id, Layout: l}
 	info, err := s.cfg.Store.Stat(ctx, id)
 
 	// A marker version must not be copied as a real one, so the chunk is reconciled, which assigns a new version.

@@ -158,7 +158,7 @@ func TestOnDirtyAfterFailedWrite(t *testing.T) {
 		OnDirty: func(id chunkmeta.ID) { dirty = append(dirty, id) },
 	})
 	r := &wire.ReplicateRequest{
-		ChunkAddr: wire.ChunkAddr{Chunk: chunkmeta.ID{Ino: 2}}, Stamp: chunkmeta.AtVersion(7), Change: wire.ChangeWrite,
+		Chunk: chunkmeta.ID{Ino: 2}, Stamp: chunkmeta.AtVersion(7), Change: wire.ChangeWrite,
 		Prev: anyVersion,
 	}
 	if _, err := target.applyReplicated(t.Context(), r, make([]byte, 1<<20)); !errors.Is(err, syscall.ENOSPC) {

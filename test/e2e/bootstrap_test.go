@@ -124,10 +124,10 @@ func TestBootstrapOrder(t *testing.T) {
 				return fmt.Sprintf("%s:%d", host, port+2*i)
 			}
 			var nodes []*daemon
-			for _, together := range strings.Fields(tt.order) {
-				for _, id := range strings.Split(together, "") {
+			for together := range strings.FieldsSeq(tt.order) {
+				for id := range strings.SplitSeq(together, "") {
 					var peers []string
-					for _, p := range strings.Fields(tt.peers[id]) {
+					for p := range strings.FieldsSeq(tt.peers[id]) {
 						peers = append(peers, address(p))
 					}
 					nodes = append(nodes,

@@ -127,7 +127,7 @@ func (x *idleClients) add(ctx context.Context) error {
 	mutate := func(session uint64, cmd command.Command) (r *wire.MutateReply, err error) {
 		for range 100 {
 			r, err = rpc.Call(ctx, calls, x.addr, wire.Mutate(cmd.Kind()),
-				&command.Entry{Header: command.Header{Session: session}, Cmd: cmd})
+				&command.Entry{Session: session, Cmd: cmd})
 			if err == nil {
 				break
 			}

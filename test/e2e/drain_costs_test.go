@@ -35,7 +35,7 @@ func withMeteredJob(t *testing.T, test func(*testing.T, *meteredJob)) {
 	mustSucceed(t, err)
 
 	t.Run("s3", func(t *testing.T) {
-		j := &meteredJob{endingJob: endingJob{localJob: newLocalJob(t), dst: stageBucket + "team/me/job/run", s3: s3}}
+		j := &meteredJob{localJob: newLocalJob(t), dst: stageBucket + "team/me/job/run", s3: s3}
 		j.env = s3Fixture{server: server}.proxy(t, func(r *http.Request) {
 			j.mu.Lock()
 			defer j.mu.Unlock()

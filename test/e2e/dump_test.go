@@ -96,7 +96,7 @@ func TestDumpIsLoadedTwice(t *testing.T) {
 
 	// The extension exposes whatever the chunk has past the end of the file.
 	fs := restore([]byte("new"), 1)
-	for _, name := range strings.Fields(c.Run("ls", "/")) {
+	for name := range strings.FieldsSeq(c.Run("ls", "/")) {
 		mustSucceed(t, fs.Truncate("/"+name, int64(len(oldContents))))
 		expectRange(t, fs, "/"+name, 3, make([]byte, len(oldContents)-3))
 	}

@@ -23,7 +23,7 @@ func BenchmarkLeaderCosts(b *testing.B) {
 	var clients [mounts]*rpc.Client
 	var sessions [mounts]uint64
 	mutate := func(m int, cmd command.Command) (*wire.MutateReply, error) {
-		e := &command.Entry{Header: command.Header{Session: sessions[m]}, Cmd: cmd}
+		e := &command.Entry{Session: sessions[m], Cmd: cmd}
 		return rpc.Call(ctx, clients[m], leader, wire.Mutate(cmd.Kind()), e)
 	}
 	measure := func(unit string, requests, unitsEach int, send func(m, i int) error) {

@@ -59,7 +59,7 @@ func attempt[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](
 func (a *attacker) mutate(cmds ...command.Command) {
 	for _, cmd := range cmds {
 		attempt(a, wire.Mutate(cmd.Kind()),
-			&command.Entry{Header: command.Header{Session: a.session, Cred: a.cred}, Cmd: cmd})
+			&command.Entry{Session: a.session, Cred: a.cred, Cmd: cmd})
 	}
 }
 
@@ -109,10 +109,10 @@ func (a *attacker) read(v, own victim) {
 		Reads: []wire.ReadChunkRequest{{ChunkAddr: v.chunk, Len: 6}},
 	})
 	attempt(a, wire.ReadHeld, &wire.ReadHeldRequest{
-		ReadChunkRequest: wire.ReadChunkRequest{ChunkAddr: v.chunk, Len: 6}, AsOf: wire.AsOf{Snapshot: 1},
+		ChunkAddr: v.chunk, Len: 6, AsOf: wire.AsOf{Snapshot: 1},
 	})
 	attempt(a, wire.ListHeld, &wire.ListHeldRequest{
-		FileChunks: wire.FileChunks{Target: v.chunk.Target, Ino: ino, Layout: v.chunk.Layout}, Size: 6,
+		Target: v.chunk.Target, Ino: ino, Layout: v.chunk.Layout, Size: 6,
 		AsOf: wire.AsOf{Snapshot: 1},
 	})
 	attempt(a, wire.ChunkEnd, &wire.ChunkEndRequest{ChunkAddr: v.chunk})
@@ -162,7 +162,7 @@ func (a *attacker) replace(v, own victim) {
 	m := &command.Replace{At: command.At{Dir: v.dir.Ino, Path: "file"}, Ino: v.file.Ino, Version: v.file.Version}
 	create := &command.Create{At: command.At{Dir: own.dir.Ino}, Mode: 0o600, Write: true, Tmpfile: true, NoGrant: true}
 	created, err := rpc.Call(a.t.Context(), a.calls, a.addr, wire.Mutate(command.KindCreate),
-		&command.Entry{Header: command.Header{Session: a.session, Cred: a.cred}, Cmd: create})
+		&command.Entry{Session: a.session, Cred: a.cred, Cmd: create})
 	if err == nil { // a read-only client does not get this far
 		m.Copy = created.Attr.Ino
 	}
@@ -174,14 +174,14 @@ func (a *attacker) hijack(session uint64) {
 	attempt(a, wire.KeepAlive, &wire.KeepAliveRequest{Session: session})
 	attempt(a, wire.Stream, &wire.StreamRequest{Session: session})
 	watch := wire.WatchID{Session: session}
-	attempt(a, wire.TakeSnapshot, &wire.TakeSnapshotRequest{WatchRequest: wire.WatchRequest{Watch: watch, Seq: 1}})
+	attempt(a, wire.TakeSnapshot, &wire.TakeSnapshotRequest{Watch: watch, Seq: 1})
 	attempt(a, wire.UpdateSnapshot, &wire.UpdateSnapshotRequest{Watch: watch, Action: wire.EndWatch})
 	for _, cmd := range []command.Command{
 		&command.SessionEnd{Sessions: []uint64{session}}, &command.ReportWrites{}, &command.UpdateAtimes{},
 		&command.RegisterMount{}, &command.ReturnLocks{}, &command.EndFetch{Abort: true},
 	} {
 		attempt(a, wire.Mutate(cmd.Kind()), &command.Entry{Cmd: cmd})
-		attempt(a, wire.Mutate(cmd.Kind()), &command.Entry{Header: command.Header{Session: session}, Cmd: cmd})
+		attempt(a, wire.Mutate(cmd.Kind()), &command.Entry{Session: session, Cmd: cmd})
 	}
 }
 

@@ -227,7 +227,7 @@ func FuzzReader(f *testing.F) {
 	f.Fuzz(func(t *testing.T, stream []byte) {
 		r := reader{
 			checksums: true, nc: bytesConn{Reader: bytes.NewReader(stream)},
-			pooledBuffer: pooledBuffer{pool: framePool},
+			pool: framePool,
 		}
 		var reencoded []byte
 		for {

@@ -115,7 +115,7 @@ func (v *transferCmd) run(ctx context.Context, verb string, from, to filetree.FS
 	bar, stop := startCopyProgress(ctx, v.App, verb)
 	defer stop()
 	opts := mirror.CopyOptions{
-		Options:   mirror.Options{From: from, To: to, SameFS: from == to, Jobs: v.jobs, Fail: v.Report},
+		From: from, To: to, SameFS: from == to, Jobs: v.jobs, Fail: v.Report,
 		Recursive: v.recursive || v.archive, Owners: v.preserve || v.archive, Force: v.force, NoClobber: v.noClobber,
 	}
 	opts.Report = bar.update

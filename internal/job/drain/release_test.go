@@ -161,7 +161,7 @@ func TestFullTargetDoesNotDelayReleasesFromOthers(t *testing.T) {
 		w := startSmallWorld(t, time.Minute)
 		w.writeFile(diskBytes*7/10, time.Second)
 		w.sleep(5 * time.Minute)
-		full := wire.TargetSpace{SurveyID: wire.SurveyID{Target: 1}, Limit: diskBytes, Used: diskBytes}
+		full := wire.TargetSpace{Target: 1, Limit: diskBytes, Used: diskBytes}
 		w.locked(func() { w.disk.others = []wire.TargetSpace{full} })
 		w.sleep(time.Second)
 		w.writeFile(diskBytes/2, 2*time.Second)

@@ -113,7 +113,7 @@ func TestSelectGeneratedDrives(t *testing.T) {
 			free := r.Int64N(4 * minUsefulBytes)
 			isUsed, isWritable := false, false
 			for range 1 + r.IntN(3) {
-				d := drive{FileSystem: FileSystem{Device: 2*id + r.Uint64N(2), Free: free}, source: name}
+				d := drive{Device: 2*id + r.Uint64N(2), Free: free, source: name}
 				if r.IntN(2) == 0 {
 					d.dir = name
 					isWritable = true

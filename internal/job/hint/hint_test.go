@@ -50,7 +50,7 @@ func TestFailureNamesOnlyStrayPaths(t *testing.T) {
 		}
 	}
 
-	j := Job{Mount: "/mnt/fs", Command: []string{"ls", "/etc"}, Dirs: []Dir{{Spec: stage.Spec{Path: "/etc"}}}}
+	j := Job{Mount: "/mnt/fs", Command: []string{"ls", "/etc"}, Dirs: []Dir{{Path: "/etc"}}}
 	if got := j.ExplainFailure(); got != nil {
 		t.Errorf("a path that this host has: %q", got)
 	}

@@ -3,14 +3,13 @@ package launch
 import (
 	"testing"
 
-	"github.com/benchfs/benchfs/internal/job/launch/control"
 	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
 func TestUnusableAddresses(t *testing.T) {
 	check := func(a, b string) error {
 		return checkAddresses([]*node{
-			{Hello: control.Hello{Node: "a", RPC: a}}, {Hello: control.Hello{Node: "b", RPC: b}},
+			{Node: "a", RPC: a}, {Node: "b", RPC: b},
 		})
 	}
 	treetest.Must(t, check("10.0.0.1:1", "10.0.0.2:1"), check("a:1", "b:1"), check("127.0.0.1:1", "127.0.0.1:3"))

@@ -21,7 +21,6 @@ import (
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/job/launch/control"
 	"github.com/benchfs/benchfs/internal/job/stage"
-	"github.com/benchfs/benchfs/internal/mount/mountproc"
 	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
@@ -203,7 +202,7 @@ func TestSilentNodeKeepsItsWriters(t *testing.T) {
 
 func TestRemovedMountIsALoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		removed := control.FinalizeResult{Status: mountproc.Status{Flushed: true}, Ended: "unmounted"}
+		removed := control.FinalizeResult{Flushed: true, Ended: "unmounted"}
 		v := endJob(t, attachFakes(t, &fakeAgent{finalized: removed}))
 		if want := []string{"cn0: unmounted"}; !slices.Equal(v.losses, want) {
 			t.Errorf("losses = %q, want %q", v.losses, want)

@@ -101,7 +101,7 @@ func TestStopDuringStartIsAnInterruption(t *testing.T) {
 
 func TestFailedNodeCancelsStart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		nodes := []*node{{Hello: control.Hello{Node: "slow"}}, {Hello: control.Hello{Node: "bad"}}}
+		nodes := []*node{{Node: "slow"}, {Node: "bad"}}
 		treetest.WantError(t, startAll(t.Context(), nodes, func(ctx context.Context, n *node) error {
 			if n.Node == "slow" {
 				<-ctx.Done()

@@ -5,13 +5,12 @@ import (
 	"testing"
 
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/internal/job/launch/control"
 )
 
 func TestSplitStart(t *testing.T) {
 	var nodes []*node
 	for range 20 {
-		nodes = append(nodes, &node{Hello: control.Hello{IsNew: true}})
+		nodes = append(nodes, &node{IsNew: true})
 	}
 
 	batches := splitStart(nodes, true)

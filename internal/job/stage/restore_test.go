@@ -365,7 +365,7 @@ func TestRestoreFromS3IsExact(t *testing.T) {
 }
 
 func TestCheckLeavesADrainedTopAlone(t *testing.T) {
-	tree := []modelFile{{Entry: store.Entry{Path: ".", Mode: fs.ModeDir | 0o555, Mtime: 1}, first: "."}}
+	tree := []modelFile{{Path: ".", Mode: fs.ModeDir | 0o555, Mtime: 1, first: "."}}
 	spec := Spec{Out: true, Drain: true, External: writeToDirectory(t, tree)}
 	treetest.Must(t, Check(t.Context(), spec, func(string) {}))
 	checkTree(t, filetree.Local{}, store.Escape, tree)

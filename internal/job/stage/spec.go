@@ -85,8 +85,8 @@ func parse(arg string, s Spec) (_ Spec, err error) {
 		if i := strings.IndexAny(arg, "?,"); i >= 0 {
 			arg = arg[:i+1] + "..."
 		}
-		if i := strings.LastIndex(arg, "@"); i >= 0 {
-			arg = store.FindScheme(arg) + "..." + arg[i:]
+		if _, host, found := strings.CutLast(arg, "@"); found {
+			arg = store.FindScheme(arg) + "...@" + host
 		}
 	case err != nil:
 	case s.Out && s.IsRclone():
@@ -127,9 +127,9 @@ func checkColon(arg, scheme string) error {
 		return nil
 	}
 
-	i := strings.LastIndex(arg, ":")
+	external, dir, _ := strings.CutLast(arg, ":")
 	return fmt.Errorf("the directory in BenchFS must start with a slash, as in %s; if the colon is part of the name, "+
-		"append :/", filetree.Quote(arg[:i]+":/"+arg[i+1:]))
+		"append :/", filetree.Quote(external+":/"+dir))
 }
 
 func parseExternal(external string) (string, error) {

@@ -42,10 +42,11 @@ func FindScheme(address string) string { return schemePattern.FindString(address
 
 // SplitSettings cuts a URL at its last question mark. A path has no settings.
 func SplitSettings(address string) (name, settings string) {
-	if i := strings.LastIndex(address, "?"); i >= 0 && FindScheme(address) != "" {
-		return address[:i], address[i+1:]
+	if FindScheme(address) == "" {
+		return address, ""
 	}
-	return address, ""
+	name, settings, _ = strings.CutLast(address, "?")
+	return name, settings
 }
 
 // JoinAddress returns the address of name, which is relative to another address.

@@ -166,7 +166,7 @@ func (x *Exporter) newJobs(items []Item) ([]*Job, error) {
 // newCopier returns one that still needs its pool.
 func (x *Exporter) newCopier(abort context.CancelCauseFunc, o Observer) *copier {
 	c := &copier{
-		sides:      sides{Export: &x.location},
+		Export:     &x.location,
 		dst:        x.dst,
 		abort:      abort,
 		batchFiles: batchFiles,

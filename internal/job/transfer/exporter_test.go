@@ -325,7 +325,7 @@ func TestSplitAroundHoles(t *testing.T) {
 		// The oracle looks at each byte.
 		var want []part
 		for off := int64(0); off < size; off += step {
-			p := part{Span: store.Span{Off: off, Len: min(step, size-off)}}
+			p := part{Off: off, Len: min(step, size-off)}
 			for i := range p.Len {
 				if data, _ := file.SeekData(t.Context(), src.start+off+i); data == src.start+off+i {
 					p.dataBytes++

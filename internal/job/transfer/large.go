@@ -102,7 +102,7 @@ func (f *largeFile) compareSums(ctx context.Context, parts []part) bool {
 // checkETag verifies the side that o reads against the ETag of an object with these parts.
 func (f *largeFile) checkETag(ctx context.Context, o op, etag string, parts []part, temp string) error {
 	if !store.IsMultipart(etag) { // one MD5 sum cannot be computed in parallel
-		parts = []part{{Span: store.Span{Len: f.job.File.Size}}}
+		parts = []part{{Len: f.job.File.Size}}
 	}
 
 	sums, err := f.sumParts(ctx, o, parts, temp)

@@ -75,7 +75,7 @@ func (c *snapshotSource) splitAroundHoles(ctx context.Context, size, step int64)
 	var covered int64
 	extendTo := func(end int64) {
 		if end > covered {
-			parts = append(parts, part{Span: store.Span{Off: covered, Len: end - covered}})
+			parts = append(parts, part{Off: covered, Len: end - covered})
 			covered = end
 		}
 	}

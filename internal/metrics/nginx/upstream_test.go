@@ -140,7 +140,7 @@ func TestUpstreamGroups(t *testing.T) {
 func TestUnknownValuesAreOmitted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &site{
-			t: t, Receiver: &Receiver{Set: zones.New(10), caches: []*cacheMeter{{Cache: Cache{Zone: "unreadable"}}}},
+			t: t, Receiver: &Receiver{Set: zones.New(10), caches: []*cacheMeter{{Zone: "unreadable"}}},
 		}
 		s.record(&logEntry{
 			Status: "200", Upstream: "app", Addrs: "a:1", Statuses: "200", Times: "0.250", Cache: "files",

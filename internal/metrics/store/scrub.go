@@ -26,8 +26,7 @@ const scrubInterval = 6 * time.Hour
 
 // isCorruption distinguishes bad data from a lack of resources or permissions.
 func isCorruption(err error) bool {
-	var errno syscall.Errno
-	if errors.As(err, &errno) {
+	if errno, ok := errors.AsType[syscall.Errno](err); ok {
 		// mmap(2) fails with EINVAL if a file has been truncated to nothing.
 		return errno == syscall.ENOENT || errno == syscall.EIO || errno == syscall.EINVAL
 	}

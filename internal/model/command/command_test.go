@@ -20,9 +20,9 @@ func fillFields(v reflect.Value, n *int) {
 	*n++
 	switch v.Kind() {
 	case reflect.Struct:
-		for i := range v.NumField() {
-			if v.Field(i).CanSet() {
-				fillFields(v.Field(i), n)
+		for _, field := range v.Fields() {
+			if field.CanSet() {
+				fillFields(field, n)
 			}
 		}
 	case reflect.Slice:

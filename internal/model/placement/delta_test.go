@@ -18,7 +18,7 @@ func drawMap(r *rand.Rand, epoch Epoch) *Map {
 		if r.IntN(4) > 0 {
 			m.Nodes = append(m.Nodes, Node{ID: id, Boot: r.Uint64N(2)})
 			m.Targets = append(m.Targets,
-				Target{ID: TargetID(i + 1), Node: id, Directory: Directory{Instance: r.Uint64N(2)}})
+				Target{ID: TargetID(i + 1), Node: id, Instance: r.Uint64N(2)})
 		}
 	}
 	for p := range m.Pools {

@@ -29,7 +29,7 @@ var diskMixes = []struct {
 func (c *growth) grow(n int) (movement [MaxReplicas]float64) {
 	before, added, total := c.Map, 0.0, 0.0
 	for node := len(c.Targets) / c.perNode; node < n; node++ {
-		t := Target{Node: NodeID(fmt.Sprint(node)), Directory: Directory{Weight: c.weight(node)}}
+		t := Target{Node: NodeID(fmt.Sprint(node)), Weight: c.weight(node)}
 		if c.racks > 0 {
 			t.Domain = fmt.Sprint(node % c.racks)
 		}

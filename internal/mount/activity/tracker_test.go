@@ -42,7 +42,7 @@ func (d *fakeFS) Unlink(_ <-chan struct{}, h *fuse.InHeader, name string) fuse.S
 	return fuse.OK
 }
 
-var inDir = fuse.InHeader{NodeId: 2, Caller: fuse.Caller{Pid: uint32(os.Getpid())}}
+var inDir = fuse.InHeader{NodeId: 2, Pid: uint32(os.Getpid())}
 
 // fixture is a mount with the directory /d.
 type fixture struct {
@@ -101,7 +101,7 @@ func TestReportFollowsRenamesAndUnlinks(t *testing.T) {
 	}
 	f.fs.Unlink(nil, &inDir, "removed")
 	f.fs.Rename(nil, &fuse.RenameIn{InHeader: inDir, Newdir: inDir.NodeId}, "tmp", "file")
-	f.fs.Rename(nil, &fuse.RenameIn{InHeader: fuse.InHeader{NodeId: 1}, Newdir: 1}, "d", "e")
+	f.fs.Rename(nil, &fuse.RenameIn{NodeId: 1, Newdir: 1}, "d", "e")
 	r := f.Finalize()
 	if len(r.Open) != 1 || r.Open[0] != "/e/file" || len(r.Writers) != 1 || r.Writers[0].Parent != os.Getppid() {
 		t.Errorf("report = %+v, want /e/file open by this process", r)

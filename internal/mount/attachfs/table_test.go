@@ -53,7 +53,7 @@ func TestSourceCannotSupplyDevicesOrSetuid(t *testing.T) {
 	f := &FS{cfg: Config{FillAttr: func(out *fuse.Attr, a *posix.Attr) { out.Mode = uint32(a.Mode) }}}
 	for _, mode := range []posix.Mode{syscall.S_IFBLK | 0o755, syscall.S_IFREG | 0o6755} {
 		var out fuse.Attr
-		f.fillAttr(&out, 1, &treeNode{SourceEntry: wire.SourceEntry{Mode: mode}})
+		f.fillAttr(&out, 1, &treeNode{Mode: mode})
 		if out.Mode != syscall.S_IFREG|0o755 {
 			t.Errorf("mode %o appears as %o", mode, out.Mode)
 		}

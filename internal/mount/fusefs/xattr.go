@@ -111,7 +111,7 @@ func (f *FS) RemoveXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string) 
 	if name == posix.XattrCapability && !f.callers.isSquashed(h) {
 		// The caller has CAP_SETFCAP, or the kernel is removing privileges for a write or chown. The leader can see
 		// neither, so the request is made as root.
-		h = &fuse.InHeader{NodeId: h.NodeId, Caller: fuse.Caller{Pid: h.Pid}}
+		h = &fuse.InHeader{NodeId: h.NodeId, Pid: h.Pid}
 		n := f.inodes.find(h.NodeId)
 		swap(n, &n.capsRemoved, true)
 	}

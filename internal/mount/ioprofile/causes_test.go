@@ -22,7 +22,7 @@ func newWithCPU(cpu CPUTime) *Recorder {
 
 // call records a large transfer of the client that takes d, all for one reason.
 func call(r *Recorder, a route.Activity, reason rpc.Delay, d time.Duration) {
-	w := route.Wait{Activity: a, Bytes: 1 << 20, Timing: rpc.Timing{Elapsed: d}}
+	w := route.Wait{Activity: a, Bytes: 1 << 20, Elapsed: d}
 	w.Delays[reason] = d
 	time.Sleep(d)
 	r.RecordWait(w)

@@ -240,7 +240,7 @@ func TestRunOutlastsSaveErrors(t *testing.T) {
 func BenchmarkRecord(b *testing.B) {
 	r := New(Config{Names: names.NewTable()})
 	addName(r, root, "file", 2, false)
-	in, status := &fuse.WriteIn{InHeader: fuse.InHeader{NodeId: 2}, Offset: 1, Size: 64}, fuse.OK
+	in, status := &fuse.WriteIn{NodeId: 2, Offset: 1, Size: 64}, fuse.OK
 	b.ReportAllocs()
 	for b.Loop() {
 		r.BeginWrite(in).EndTransfer(&in.Size, &status)

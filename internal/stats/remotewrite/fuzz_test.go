@@ -204,8 +204,8 @@ func discardUnknown(v reflect.Value) {
 		if unknown := v.FieldByName("XXX_unrecognized"); unknown.IsValid() {
 			unknown.SetZero()
 		}
-		for i := range v.NumField() {
-			discardUnknown(v.Field(i))
+		for _, field := range v.Fields() {
+			discardUnknown(field)
 		}
 	}
 }

@@ -232,7 +232,7 @@ func (s *Set) Status(host, version string, describe func(addr string) Peer) Stat
 	// Unlike the metrics, this includes the counts that were restored from disk.
 	for _, z := range s.listCaches() {
 		n := z.stats()
-		c := cacheStatus{Traffic: Traffic{Responses: map[string]uint64{}}}
+		c := cacheStatus{Responses: map[string]uint64{}}
 		limit, used := z.size()
 		c.MaxSize = cacheAmount(limit)
 		c.UsedSize = cacheAmount(used)

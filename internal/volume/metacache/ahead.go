@@ -89,7 +89,7 @@ func (c *Cache) ListAhead(dir posix.Ino, fetch func(*wire.ReadDirsRequest) []wir
 	*a = lookahead{lastTop: a.top, running: true}
 	for len(tops) > 0 && credit > entriesPerLookup {
 		// The sizes of the directories predict the cost. The limit holds even if they are out of date.
-		plan := listPlan{credit: credit, ReadDirsRequest: wire.ReadDirsRequest{Limit: credit}}
+		plan := listPlan{credit: credit, Limit: credit}
 		c.planListings(&plan, tops[0])
 		if len(plan.Dirs) == 0 {
 			tops = tops[1:]

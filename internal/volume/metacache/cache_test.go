@@ -35,7 +35,7 @@ type leader struct {
 }
 
 func (l *leader) apply(cmd command.Command) command.Result {
-	return l.Apply(1, &command.Entry{Header: command.Header{Session: l.session}, Cmd: cmd})
+	return l.Apply(1, &command.Entry{Session: l.session, Cmd: cmd})
 }
 
 func (l *leader) fetch(at command.At) {
@@ -157,7 +157,7 @@ func (l *leader) mutate(t *rapid.T) (predicted bool) {
 			t.Fatalf("delegation of %d not accepted", r.Missing.Dir)
 		}
 	}
-	res := l.Apply(1, &command.Entry{Header: command.Header{Session: l.session, Cred: op.Cred}, Cmd: op.Cmd})
+	res := l.Apply(1, &command.Entry{Session: l.session, Cred: op.Cred, Cmd: op.Cmd})
 	if errno != 0 && res.Errno != errno {
 		t.Fatalf("%#v fails with %v in the cache, and with %v at the leader", op.Cmd, errno, res.Errno)
 	}

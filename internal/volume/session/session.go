@@ -518,7 +518,7 @@ func (s *core) sendEntry(ctx context.Context, r *route.Retry, e *command.Entry) 
 func (s *core) newEntry(cred *posix.Cred, cmd command.Command) *command.Entry {
 	seq := s.seqs.take()
 	acked := s.seqs.lastAcked()
-	return &command.Entry{Header: command.Header{Session: s.ID, Seq: seq, Acked: acked, Cred: *cred}, Cmd: cmd}
+	return &command.Entry{Session: s.ID, Seq: seq, Acked: acked, Cred: *cred, Cmd: cmd}
 }
 
 // seqWindow allocates a session's sequence numbers and tracks their cumulative acknowledgment.

@@ -102,7 +102,7 @@ func (l *logRound) recordFlush(i int, err error) {
 
 // tail reads from *off, or sometimes from the start, and advances *off.
 func (l *logRound) tail(f file, r *rand.Rand, off *int64) bool {
-	read := logRead{span: span{start: l.s.now()}}
+	read := logRead{start: l.s.now()}
 	if r.IntN(3) > 0 {
 		read.off = *off
 	}

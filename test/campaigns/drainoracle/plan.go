@@ -169,7 +169,7 @@ func drawJob(seed uint64, canFill bool) jobPlan {
 			// Without a majority of its hosts, a job only waits for its timeouts.
 			f := drawFault(r, p.launcher)
 			if canFill && r.IntN(4) == 0 { // few kinds of storage can have this fault
-				f = fault{Kind: jobfault.Kind{Action: jobfault.FillDestination}, duration: time.Second}
+				f = fault{Action: jobfault.FillDestination, duration: time.Second}
 			}
 			if !canFill && f.Action == jobfault.FillDestination || p.losesHost() && f.Action == jobfault.PowerOff {
 				continue

@@ -101,7 +101,7 @@ func exit(status int, output string) change {
 
 func suffer(a jobfault.Action, role hosts.Role, host int) change {
 	return func(o *observation) {
-		f := fault{Kind: jobfault.Kind{Action: a, Role: role}, host: host}
+		f := fault{Action: a, Role: role, host: host}
 		if f.endsMount() {
 			f.phase = phaseStageOut // see TestCheckDeadMount for the earlier phases
 		}

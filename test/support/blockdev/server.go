@@ -54,7 +54,7 @@ func serve(image, dir string) error {
 	s := &server{image: file, durable: map[int64][sectorBytes]byte{}}
 	root := &fs.Inode{}
 	_, err = fs.Mount(dir, root, &fs.Options{
-		MountOptions: fuse.MountOptions{DirectMount: true, FsName: "blockdev", MaxWrite: 1 << 20, DisableSplice: true},
+		DirectMount: true, FsName: "blockdev", MaxWrite: 1 << 20, DisableSplice: true,
 		OnAdd: func(ctx context.Context) {
 			root.AddChild(fileName, root.NewPersistentInode(ctx, s, fs.StableAttr{Mode: syscall.S_IFREG}), false)
 		},

@@ -98,7 +98,7 @@ var allocateModes = map[string]uint32{
 func allocate(s *script, w []string) (syscall.Errno, error) {
 	var m uint32
 	if len(w) > 2 {
-		for _, name := range strings.Split(w[2], ",") {
+		for name := range strings.SplitSeq(w[2], ",") {
 			m |= allocateModes[name]
 		}
 	}

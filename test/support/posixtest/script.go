@@ -171,7 +171,7 @@ func open(s *script, w []string) (syscall.Errno, error) {
 }
 
 func parseFlags(names string) (flags int) {
-	for _, f := range strings.Split(names, ",") {
+	for f := range strings.SplitSeq(names, ",") {
 		flags |= openFlags[f]
 	}
 	return flags

@@ -97,7 +97,7 @@ type copyTree struct {
 }
 
 func newCopyTree() copyTree {
-	return copyTree{top: &entry{Copy: Copy{IsDir: true}}, byIno: map[posix.Ino][]*entry{}, count: 1}
+	return copyTree{top: &entry{IsDir: true}, byIno: map[posix.Ino][]*entry{}, count: 1}
 }
 
 // find returns nil for a path that is not listed.
@@ -118,7 +118,7 @@ func (m *copyTree) set(path string, c Copy) {
 		}
 		if e.children[name] == nil {
 			name = strings.Clone(name) // or each entry would keep its whole path in memory
-			e.children[name] = &entry{Copy: Copy{IsDir: true}, parent: e, name: name}
+			e.children[name] = &entry{IsDir: true, parent: e, name: name}
 			m.count++
 		}
 		e = e.children[name]

@@ -86,7 +86,7 @@ func (b *bucket) prepareFile(ctx context.Context, t *txn, s *source) error {
 // secureContents returns an object whose sources no other step changes. An upload alone is not enough, since a
 // lifecycle rule may abort it before a recovery.
 func (b *bucket) secureContents(ctx context.Context, t *txn, s *source) (*object, error) {
-	slot := &entry{Entry: store.Entry{Path: t.joinIndexed(newKind, s.steps[0]), Size: s.Size}}
+	slot := &entry{Path: t.joinIndexed(newKind, s.steps[0]), Size: s.Size}
 
 	// An undo takes back an append. A short range cannot be copied on the server; see chooseRange.
 	isShortPrefix := s.old != nil && s.origin.Size > s.Size && s.Size < minAlignment

@@ -332,7 +332,7 @@ func (t *txn) planOldVersions(s *set, found []*entry) (files []*oldFile, copies 
 	for i, e := range found {
 		step := &t.Steps[i]
 		earlier := s.Files[step.Path]
-		f := &oldFile{Entry: manifest.Entry{Path: step.Path, Version: step.Old}}
+		f := &oldFile{Path: step.Path, Version: step.Old}
 		if !e.isFile() {
 			// If a file was expected, it has been purged. Its version stays, so no undo takes the path for a new one.
 			if earlier != nil || !t.isRecopy(step.Path) {
@@ -409,7 +409,7 @@ func (t *txn) noteNewVersions(ctx context.Context) error {
 				return err
 			}
 			if saved.hasVersion(f.Version) {
-				s.addFile(&oldFile{Entry: manifest.Entry{Path: c.SavedAs}, Now: saved.version})
+				s.addFile(&oldFile{Path: c.SavedAs, Now: saved.version})
 				s.addConflictDirs(c.SavedAs, conflictNames)
 			}
 		}

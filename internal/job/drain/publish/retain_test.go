@@ -32,7 +32,7 @@ func TestRetentionOfGeneratedHistories(t *testing.T) {
 
 			s := newSet(item{id: event + "-" + id})
 			s.follow(sets)
-			s.addFile(&oldFile{Entry: manifest.Entry{Path: "log" + id}, Now: id})
+			s.addFile(&oldFile{Path: "log" + id, Now: id})
 			wanted["latest set"] = s
 			if event != "fail" {
 				s.addFile(&oldFile{Entry: current, Now: id, Copy: Name{Path: "copy"}})

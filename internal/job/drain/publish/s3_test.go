@@ -412,7 +412,7 @@ func TestPartsRespectAmazonsLimits(t *testing.T) {
 
 	sizes := []int64{minAlignment + 1, 5<<30 + 1, maxParts * minAlignment, maxParts*minAlignment + 1, 5 << 40}
 	for _, size := range sizes {
-		base := &entry{Entry: store.Entry{Path: "base", Size: size - 1}}
+		base := &entry{Path: "base", Size: size - 1}
 		if b.planObject(base, nil, size) != nil {
 			t.Errorf("%d bytes: growth without a patch was accepted", size)
 		}
@@ -445,7 +445,7 @@ func TestPartsRespectAmazonsLimits(t *testing.T) {
 func TestAppendToHugeObjectTakesFewRequests(t *testing.T) {
 	var b bucket
 	for size := int64(1 << 30); size < 1300<<30; size += size / 50 {
-		base := &entry{Entry: store.Entry{Path: "log", Size: size - 1}}
+		base := &entry{Path: "log", Size: size - 1}
 		off := base.Size - base.Size%b.patchAlignment(size)
 		patch := extent{Off: off, Len: size - off}
 

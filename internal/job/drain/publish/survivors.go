@@ -239,7 +239,7 @@ func (d *Dest) planSurvivors(
 func newMissingList(name string, missing []Missing) *source {
 	slices.SortStableFunc(missing, func(a, b Missing) int { return cmp.Compare(a.Path, b.Path) })
 
-	s := &source{File: File{Names: []Name{{Path: name}}, Mode: 0o666 &^ readUmask(), Mtime: posix.TimeOf(time.Now())}}
+	s := &source{Names: []Name{{Path: name}}, Mode: 0o666 &^ readUmask(), Mtime: posix.TimeOf(time.Now())}
 	for _, m := range missing {
 		s.data = fmt.Appendf(s.data, "%s: %s\n", filetree.Quote(m.Path), m.Reason)
 	}

@@ -70,7 +70,7 @@ func TestBarrierCoversDelayedRelease(t *testing.T) {
 		random := rand.New(rand.NewPCG(seed, 0))
 		ends := must(unix.Socketpair(unix.AF_UNIX, unix.SOCK_SEQPACKET|unix.SOCK_NONBLOCK, 0))
 		m := &queueModel{kernel: os.NewFile(uintptr(ends[1]), "kernel"), slots: 4, active: map[uint64][]fuse.InHeader{}}
-		must(m.kernel.Write(encode(fuse.InitIn{InHeader: fuse.InHeader{Opcode: opInit}, Major: 7, Minor: 31})))
+		must(m.kernel.Write(encode(fuse.InitIn{Opcode: opInit, Major: 7, Minor: 31})))
 		fs := &slowFS{RawFileSystem: fuse.NewDefaultRawFileSystem()}
 		o := &fuse.MountOptions{MaxWrite: 64 << 10, Logger: log.New(io.Discard, "", 0)}
 		device := must(NewDevice(os.NewFile(uintptr(ends[0]), "device")))

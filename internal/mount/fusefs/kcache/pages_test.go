@@ -34,7 +34,7 @@ func chmodded(p *pageState)    { p.impose(writer, 100, t0) }
 
 // written is another thread's write up to offset end.
 func written(end int64, at instant) func(*pageState) {
-	return func(p *pageState) { p.recordWrite(&Write{Request: Request{tid: writer}}, end, true, false, at) }
+	return func(p *pageState) { p.recordWrite(&Write{tid: writer}, end, true, false, at) }
 }
 
 // uncertain is a response that has lowered the size to 100 beside a writer.

@@ -3,6 +3,7 @@ package kcache
 import (
 	"bytes"
 	"context"
+	"maps"
 	"math/rand/v2"
 	"os"
 	"testing"
@@ -62,9 +63,7 @@ func (c *pageCache) InodeNotify(_ uint64, off, n int64) fuse.Status {
 
 func (c *pageCache) EntryNotify(uint64, string) fuse.Status {
 	return c.call(func() {
-		for at, page := range c.held {
-			c.queued[at] = page
-		}
+		maps.Copy(c.queued, c.held)
 		clear(c.held)
 	})
 }
