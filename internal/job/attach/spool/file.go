@@ -6,7 +6,7 @@ import (
 	"os"
 	"sync"
 
-	"github.com/klauspost/compress/s2"
+	"github.com/golang/snappy"
 
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -40,7 +40,7 @@ func (f *File) Close() {
 }
 
 func (f *File) writeBlock(entries []wire.SourceEntry) block {
-	data := s2.Encode(nil, codec.Append(nil, &wire.SourceListing{Entries: entries}))
+	data := snappy.Encode(nil, codec.Append(nil, &wire.SourceListing{Entries: entries}))
 
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -75,7 +75,7 @@ func (f *File) readBlock(b block) (_ []wire.SourceEntry, err error) {
 		_, err = f.file.ReadAt(data, b.off)
 	}
 	if err == nil {
-		data, err = s2.Decode(nil, data)
+		data, err = snappy.Decode(nil, data)
 	}
 	var l wire.SourceListing
 	if err == nil {
