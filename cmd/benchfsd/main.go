@@ -20,6 +20,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/heap"
 	"github.com/benchfs/benchfs/internal/base/scheduler"
 	"github.com/benchfs/benchfs/internal/base/supervised"
+	"github.com/benchfs/benchfs/internal/base/usage"
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/node"
 )
@@ -132,6 +133,7 @@ configuration, 3 data corruption.`,
 			return runDaemon(path, cfg, isSupervised)
 		},
 	}
+	usage.ShortenSwitches(c)
 	c.Flags().BoolVar(&check, "check-config", false, "validate the configuration and exit")
 	c.Flags().BoolVar(&show, "print-config", false, "print the effective configuration and exit")
 	c.Flags().BoolVar(&isSupervised, "supervised", false,

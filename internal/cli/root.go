@@ -14,6 +14,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/timing"
+	"github.com/benchfs/benchfs/internal/base/usage"
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/internal/cli/admin"
 	"github.com/benchfs/benchfs/internal/cli/app"
@@ -47,6 +48,7 @@ Exit status: 0 success, 1 failure, 2 invalid usage, 3 data corruption.`,
 		Version: version.String(), // for --version
 	}
 	root.SetVersionTemplate(versionText())
+	usage.ShortenSwitches(root)
 
 	// All commands share a, which connects on first use. Building them has no side effects, so that --help and the
 	// local commands need no cluster.

@@ -18,6 +18,16 @@ func TestHelpStartsWithRun(t *testing.T) {
 	}
 }
 
+func TestHelpListsSwitchesWithoutValues(t *testing.T) {
+	j := newLocalJob(t)
+	for _, command := range []string{"benchfs", "benchfs ls", "benchfs drain undo", "benchfsd"} {
+		help := j.run(0, command+" --help")
+		if !strings.Contains(help, " --help  ") || strings.Contains(help, "[=true|false]") {
+			t.Errorf("%s --help:\n%s", command, help)
+		}
+	}
+}
+
 // These mistakes are found before any node starts.
 func TestHintsForLocations(t *testing.T) {
 	j := newLocalJob(t)
