@@ -6,6 +6,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -72,6 +73,27 @@ func TestTraces(t *testing.T) {
 	for end := time.Now().Add(20 * time.Second); findTrace() == nil; time.Sleep(100 * time.Millisecond) {
 		if time.Now().After(end) {
 			t.Fatalf("no complete trace among %d spans", len(spans))
+		}
+	}
+}
+
+// A command whose traces are lost succeeds, and says why they are lost.
+func TestTracesToDeadCollector(t *testing.T) {
+	t.Parallel()
+	closed := httptest.NewServer(nil)
+	closed.Close()
+	release := make(chan struct{})
+	silent := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { <-release }))
+	defer silent.Close()
+	defer close(release)
+
+	c := e2e.Up(t, 1)
+	for collector, want := range map[string]string{closed.URL: "connection refused", silent.URL: "deadline exceeded"} {
+		ls := c.Command("ls", "/")
+		ls.Env = append(ls.Env, "OTEL_EXPORTER_OTLP_ENDPOINT="+collector)
+		out, err := ls.CombinedOutput()
+		if err != nil || !strings.Contains(string(out), want) {
+			t.Errorf("got %v and %q, want success and %q", err, out, want)
 		}
 	}
 }

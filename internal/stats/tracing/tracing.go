@@ -17,7 +17,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/version"
 )
 
-// shutdownTimeout bounds the final flush. A dead collector delays every exit by this much.
+// shutdownTimeout bounds the final flush. A collector that does not respond delays every exit by this much.
 const shutdownTimeout = 2 * time.Second
 
 // Config configures sampling and export.
@@ -35,8 +35,11 @@ type Config struct {
 // Open returns a tracer and a function that flushes and stops it. If the collector is unreachable,
 // spans are dropped without blocking requests.
 func Open(ctx context.Context, cfg Config) (t api.Tracer, closer func() error, err error) {
+	// The first retry would come after about 5 s, which is later than shutdownTimeout. With retries, a refused
+	// connection would therefore delay every exit, and its error would never be reported.
+	options := []otlptracehttp.Option{otlptracehttp.WithRetry(otlptracehttp.RetryConfig{Enabled: false})}
+
 	// An option overrides the standard OTEL_* variables, so each is passed only if it is configured.
-	var options []otlptracehttp.Option
 	if cfg.Collector != "" {
 		options = append(options, otlptracehttp.WithEndpointURL(cfg.Collector+"/v1/traces"))
 	}
@@ -65,7 +68,11 @@ func Open(ctx context.Context, cfg Config) (t api.Tracer, closer func() error, e
 		// ctx has usually been canceled by now, which would discard the last spans.
 		ctx, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
 		defer cancel()
-		_ = p.Shutdown(ctx) // errors go to OnError
+
+		// The exporter reports failed exports itself, but not one that is still waiting for a response.
+		if err := p.Shutdown(ctx); err != nil {
+			cfg.OnError(fmt.Errorf("export the last traces: %w", err))
+		}
 		return nil
 	}, nil
 }
