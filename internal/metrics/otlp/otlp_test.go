@@ -2,6 +2,7 @@ package otlp
 
 import (
 	"fmt"
+	"math"
 	"os"
 	"slices"
 	"strings"
@@ -79,6 +80,35 @@ func TestDeltaIsDropped(t *testing.T) {
 	}
 	if got := formatSeries(t, req); len(got) != 1 || !strings.HasPrefix(got[0], `{__name__="g"} 1 `) {
 		t.Errorf("series %v, want g alone", got)
+	}
+}
+
+func TestInfiniteBoundGivesOneBucket(t *testing.T) {
+	var got [2][]string
+	for i, bounds := range [][]float64{{1}, {1, math.Inf(1)}} {
+		histogram := &metricspb.Histogram{
+			AggregationTemporality: metricspb.AggregationTemporality_AGGREGATION_TEMPORALITY_CUMULATIVE,
+			DataPoints: []*metricspb.HistogramDataPoint{
+				{TimeUnixNano: 1e9, Count: 5, ExplicitBounds: bounds, BucketCounts: []uint64{2, 3}},
+			},
+		}
+		scope := &metricspb.ScopeMetrics{
+			Metrics: []*metricspb.Metric{{Name: "h", Data: &metricspb.Metric_Histogram{Histogram: histogram}}},
+		}
+		body, err := proto.Marshal(&metricspb.MetricsData{
+			ResourceMetrics: []*metricspb.ResourceMetrics{{ScopeMetrics: []*metricspb.ScopeMetrics{scope}}},
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		req, err := (Converter{}).Convert(body)
+		if err != nil {
+			t.Fatal(err)
+		}
+		got[i] = formatSeries(t, req)
+	}
+	if len(got[0]) == 0 || !slices.Equal(got[0], got[1]) {
+		t.Errorf("with the bound +Inf: %v\nwithout it: %v", got[1], got[0])
 	}
 }
 

@@ -12,7 +12,7 @@ import (
 	metricspb "go.opentelemetry.io/proto/otlp/metrics/v1"
 )
 
-// minZeroThreshold is the zero bucket width that Prometheus assigns to exponential histograms.
+// minZeroThreshold is the zero bucket width that Prometheus assigns to an exponential histogram that has none.
 const minZeroThreshold = 1e-128
 
 // dataPoint is implemented by all OTLP data point messages.
@@ -76,6 +76,9 @@ func (c *conversion) convertNumber(p point, dp *metricspb.NumberDataPoint) error
 func (c *conversion) convertHistogram(p point, dp *metricspb.HistogramDataPoint) error {
 	var cumulative uint64
 	for i, bound := range dp.ExplicitBounds {
+		if math.IsInf(bound, 1) {
+			break // some senders list this bound, which is added below in any case
+		}
 		if i < len(dp.BucketCounts) {
 			cumulative += dp.BucketCounts[i]
 		}
