@@ -267,8 +267,8 @@ func (e *estimator) estimateCall(n *parser.Call, args []shape) (out shape, preal
 		if kind == parser.ValueTypeVector || kind == parser.ValueTypeMatrix {
 			out = args[i]
 
-			// A function of a vector allocates all steps for each series. One of a range passes the unused capacity
-			// of a series on to the next.
+			// A function of a vector may allocate all steps for each series. One of a range passes the unused
+			// capacity of a series on to the next.
 			preallocates = kind == parser.ValueTypeVector
 			break
 		}

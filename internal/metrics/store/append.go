@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math"
 	"strings"
-	"sync"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/exemplar"
@@ -163,25 +162,19 @@ type sampleSink interface {
 	Commit() error
 }
 
-// tsdbSink appends to the TSDB. AppenderV2 accepts exemplars only with a sample, so standalone
-// exemplars use the V1 appender.
+// tsdbSink appends to the TSDB. Exemplars without a sample use the V1 appender, which reports an error for each
+// exemplar.
 type tsdbSink struct {
 	storage.AppenderV2
-	db       *tsdb.DB
-	createMu *sync.Mutex
-	v1       storage.Appender // nil until the first standalone exemplar
+	db *tsdb.DB
+	v1 storage.Appender // nil until the first standalone exemplar
 }
 
 func (d *database) newSink() sampleSink {
-	return &tsdbSink{AppenderV2: d.tsdb.AppenderV2(context.Background()), db: d.tsdb, createMu: &d.createMu}
+	return &tsdbSink{AppenderV2: d.tsdb.AppenderV2(context.Background()), db: d.tsdb}
 }
 
 func (d *tsdbSink) Append(ref storage.SeriesRef, ls labels.Labels, p point) (storage.SeriesRef, error) {
-	// Without a reference, the TSDB may create the series; see database.createMu.
-	if ref == 0 {
-		d.createMu.Lock()
-		defer d.createMu.Unlock()
-	}
 	return d.AppenderV2.Append(ref, ls, p.start, p.t, p.v, p.h, p.fh, storage.AOptions{Exemplars: p.exemplars})
 }
 

@@ -48,10 +48,6 @@ type database struct {
 	// bound is useless, because it assumes the whole out-of-order window.
 	earliest atomic.Int64
 
-	// createMu is held while a series may be created, so that series enter the index in the order of their IDs. The
-	// TSDB would otherwise sort its postings in place while queries read them.
-	createMu sync.Mutex
-
 	compactMu    sync.Mutex                // serializes checkpoints, merges, deletions, addBlock and dropBlock
 	checkpointed time.Time                 // time of the last checkpoint
 	headChunks   atomic.Int64              // bytes in the head's chunk files at the last checkpoint
