@@ -265,6 +265,40 @@ func TestJobsRaceForMountPoint(t *testing.T) {
 	j.expectClean()
 }
 
+// fusermount3 survives the mount's process, and mounts only when that has ended.
+func TestRunRemovesMountOfOrphanedHelper(t *testing.T) {
+	for _, tt := range []struct {
+		name   string
+		role   hosts.Role
+		signal syscall.Signal
+		code   int
+	}{
+		{"mount killed", hosts.Mount, syscall.SIGKILL, 1},
+		{"job terminated", hosts.Coordinator, syscall.SIGTERM, interrupted},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			j := newPerNodeJob(t)
+			const late = `#!/bin/sh -e
+				PATH=${PATH#*:}
+				[ "$1" = -o ] || exec fusermount3 "$@"
+				echo yes >$HOME/held
+				for _ in $(seq 200); do [ -e /proc/$PPID/fd/0 ] || break; sleep 0.05; done
+				sleep 0.5
+				fusermount3 "$@" || :
+				echo yes >$HOME/done`
+			script := j.Home + "/slow/fusermount3"
+			mustSucceed(t, hosts.WriteFile(script, late), os.Chown(script, 0, 0), os.Chmod(script, os.ModeSetuid|0o755))
+
+			job := j.start(0, 0, "PATH=$HOME/slow:$PATH benchfs run --scratch $SCRATCH --mount $TMPDIR/fs true")
+			j.home.await("fusermount3 to start", func() bool { return j.home.read("held") != "" })
+			j.Hosts[0].Signal(tt.role, tt.signal)
+			j.expectExit(tt.code, "", job)
+			j.home.await("fusermount3 to end", func() bool { return j.home.read("done") != "" })
+			j.expectClean()
+		})
+	}
+}
+
 func TestRunPerNodeFaults(t *testing.T) {
 	tier.Require(t, tier.Long)
 	test := func(name, args string, inject func(t *testing.T, j *perNodeJob)) {

@@ -27,6 +27,8 @@ const journalFD = 4
 // connectionFD is the socket on which it sends its [fusefs.Connection] to the agent.
 const connectionFD = 5
 
+// Descriptor 6 must stay open, and pass to fusermount: the agent learns from it when both processes have ended.
+
 const (
 	// trimInterval is about how long a committed file stays in the journal, and would be named as possibly lost after
 	// a crash. Each trim forces a commit, so doing it much more often would defeat the batching of operations.

@@ -14,6 +14,7 @@ import (
 	"strings"
 	"sync"
 	"syscall"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -131,10 +132,25 @@ func (m *mount) start(ctx context.Context, r control.MountRequest, servers []str
 	return state, nil
 }
 
-// spawn returns once a new process has mounted.
+// spawn returns once a new process has mounted. If it fails, it first waits for that process and its children.
 func (m *mount) spawn(
 	ctx context.Context, r control.MountRequest, servers []string,
-) (*localcluster.Child, *fusefs.Connection, error) {
+) (_ *localcluster.Child, _ *fusefs.Connection, err error) {
+	// fusermount survives a killed parent. If it mounted after the caller's cleanup, a dead mount would stay behind.
+	// It inherits the write end of this pipe, which nobody uses, so a read ends when all those processes have.
+	descendants, descendantsEnd, err := os.Pipe()
+	if err != nil {
+		return nil, nil, err
+	}
+	defer func() {
+		_ = descendantsEnd.Close()
+		if err != nil {
+			_ = descendants.SetReadDeadline(time.Now().Add(timing.CleanupTimeout)) // pipes support deadlines
+			_, _ = io.ReadAll(descendants)
+		}
+		_ = descendants.Close()
+	}()
+
 	sockets, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, 0)
 	if err != nil {
 		return nil, nil, os.NewSyscallError("socketpair", err)
@@ -168,7 +184,7 @@ func (m *mount) spawn(
 	// The liveness pipe ends the mount if the agent dies. The journal is the agent's, so that it still names
 	// the uncommitted files after the mount has crashed.
 	cmd.Stdin = m.livenessPipe
-	cmd.ExtraFiles = []*os.File{statusEnd, m.journal, socketEnd}
+	cmd.ExtraFiles = []*os.File{statusEnd, m.journal, socketEnd, descendantsEnd}
 	c, err := localcluster.StartLogged(cmd, m.logFile())
 
 	// With this copy of the write end open, the read below would not end when the process dies.
