@@ -45,6 +45,9 @@ func checkTree(t *testing.T, c *Cluster, want, when string) {
 	t.Helper()
 	got := filepath.Join(t.TempDir(), when)
 	c.Run("get", "-r", "/src", got)
+
+	// A toolchain that Go has downloaded has read-only directories, and so has the copy, which must be removable.
+	defer sh(t, got, "chmod -R u+w .")
 	if out, err := exec.Command("diff", "-r", want, got).CombinedOutput(); err != nil {
 		t.Fatalf("%s the kill: %v\n%s", when, err, out[:min(len(out), 2000)])
 	}

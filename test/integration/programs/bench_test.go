@@ -193,7 +193,7 @@ func benchmarkMetadata(b *testing.B, p backend, op string, clients int, shared b
 
 // treeSteps operate on about 1,500 files from the Go source tree.
 var treeSteps = []struct{ name, script string }{
-	{"copy-tree", `cp -r "$(go env GOROOT)/src/net" "$(go env GOROOT)/src/go" .`},
+	{"copy-tree", `cp -r --no-preserve=mode "$(go env GOROOT)/src/net" "$(go env GOROOT)/src/go" .`},
 	{"grep-tree", `test "$(grep -r func net go | wc -l)" -gt 1000`},
 	{"remove-tree", `rm -r net go`},
 }
