@@ -36,7 +36,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-go@v6
         with:
-          # The packages need the latest fixes of the standard library, whereas go.mod names the oldest release that works.
+          # The packages need the latest security fixes, whereas go.mod names the oldest release that works.
           go-version: "1.27"
           check-latest: true
       - uses: mamba-org/setup-micromamba@v2

@@ -162,8 +162,8 @@ type sampleSink interface {
 	Commit() error
 }
 
-// tsdbSink appends to the TSDB. Exemplars without a sample use the V1 appender, which reports an error for each
-// exemplar.
+// tsdbSink appends to the TSDB. Exemplars without a sample use the V1 appender, which reports separately
+// whether each was accepted.
 type tsdbSink struct {
 	storage.AppenderV2
 	db *tsdb.DB

@@ -36,7 +36,8 @@ type Config struct {
 // spans are dropped without blocking requests.
 func Open(ctx context.Context, cfg Config) (t api.Tracer, closer func() error, err error) {
 	// The first retry would come after about 5 s, which is later than shutdownTimeout. With retries, a refused
-	// connection would therefore delay every exit, and its error would never be reported.
+	// connection would therefore delay every exit, and its error would never be reported. The cost is that a
+	// collector that is busy for a moment loses a batch of spans, which OnError reports.
 	options := []otlptracehttp.Option{otlptracehttp.WithRetry(otlptracehttp.RetryConfig{Enabled: false})}
 
 	// An option overrides the standard OTEL_* variables, so each is passed only if it is configured.

@@ -65,7 +65,7 @@ func (b *bucket) stat(ctx context.Context, name string) (*entry, error) {
 		return nil, ignoreMissing(err)
 	}
 
-	e := &entry{Path: name, Size: o.Size, Version: o.ETag, version: o.ETag}
+	e := &entry{Entry: store.Entry{Path: name, Size: o.Size, Version: o.ETag}, version: o.ETag}
 	e.header = map[string]string{}
 	for key := range o.Headers {
 		if strings.HasPrefix(key, metadataPrefix) || slices.Contains(copiedHeaders, key) {

@@ -415,7 +415,7 @@ func (s *Server) shutDown() {
 		s.locked(func() {
 			busy = len(s.workers) > 0
 			for w := range s.workers {
-				s.call(encode(fuse.InterruptIn{Opcode: opInterrupt, Unique: w.request}))
+				s.call(encode(fuse.InterruptIn{InHeader: fuse.InHeader{Opcode: opInterrupt}, Unique: w.request}))
 			}
 		})
 	}
