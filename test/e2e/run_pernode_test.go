@@ -265,16 +265,17 @@ func TestJobsRaceForMountPoint(t *testing.T) {
 	j.expectClean()
 }
 
-// fusermount3 survives the mount's process, and mounts only when that has ended.
+// fusermount3 survives a fault during the start, and mounts only afterwards.
 func TestRunRemovesMountOfOrphanedHelper(t *testing.T) {
 	for _, tt := range []struct {
-		name   string
-		role   hosts.Role
-		signal syscall.Signal
-		code   int
+		name      string
+		kill      []hosts.Role
+		terminate bool
+		code      int
 	}{
-		{"mount killed", hosts.Mount, syscall.SIGKILL, 1},
-		{"job terminated", hosts.Coordinator, syscall.SIGTERM, interrupted},
+		{"mount killed", []hosts.Role{hosts.Mount}, false, 1},
+		{"job terminated", nil, true, interrupted},
+		{"agent killed and job terminated", []hosts.Role{hosts.Agent}, true, interrupted},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			j := newPerNodeJob(t)
@@ -282,7 +283,7 @@ func TestRunRemovesMountOfOrphanedHelper(t *testing.T) {
 				PATH=${PATH#*:}
 				[ "$1" = -o ] || exec fusermount3 "$@"
 				echo yes >$HOME/held
-				for _ in $(seq 200); do [ -e /proc/$PPID/fd/0 ] || break; sleep 0.05; done
+				for _ in $(seq 200); do [ ! -e $HOME/go ] || break; sleep 0.05; done
 				sleep 0.5
 				fusermount3 "$@" || :
 				echo yes >$HOME/done`
@@ -291,7 +292,13 @@ func TestRunRemovesMountOfOrphanedHelper(t *testing.T) {
 
 			job := j.start(0, 0, "PATH=$HOME/slow:$PATH benchfs run --scratch $SCRATCH --mount $TMPDIR/fs true")
 			j.home.await("fusermount3 to start", func() bool { return j.home.read("held") != "" })
-			j.Hosts[0].Signal(tt.role, tt.signal)
+			for _, role := range tt.kill {
+				j.Hosts[0].Signal(role, syscall.SIGKILL)
+			}
+			if tt.terminate {
+				j.Hosts[0].Signal(hosts.Coordinator, syscall.SIGTERM)
+			}
+			mustSucceed(t, hosts.WriteFile(j.Home+"/go", ""))
 			j.expectExit(tt.code, "", job)
 			j.home.await("fusermount3 to end", func() bool { return j.home.read("done") != "" })
 			j.expectClean()

@@ -289,6 +289,7 @@ func (j *Job) setUp(ctx context.Context, o *outputs, p control.Plan, salvage con
 		err := startAll(ctx, nodes, func(ctx context.Context, n *node) error {
 			ctx, cancel := context.WithTimeout(ctx, j.Timeout)
 			defer cancel()
+			n.update(func() { n.state.MountDir = j.Mount })
 			r := control.MountRequest{Dir: j.Mount, Options: j.MountOptions, Profile: j.Report != ""}
 			m, err := awaitCall(ctx, n, control.MethodMount, j.Timeout, r)
 

@@ -227,7 +227,7 @@ func (a *agent) succeed() bool {
 
 	// Adoption comes first even if this agent gives up, because cleanUp can only stop the processes that it knows.
 	a.daemon.adopt(s.Peers)
-	a.mount.adopt(s.Mount)
+	a.mount.adopt(s.MountDir, s.Mount)
 
 	if s.Stop != nil {
 		return false
@@ -368,6 +368,7 @@ func (a *agent) routes() http.Handler {
 		return control.None{}, a.daemon.checkRejoined(ctx)
 	})
 	control.MethodMount.Handle(mux, func(ctx context.Context, r control.MountRequest) (control.MountState, error) {
+		a.updateState(func(s *control.NodeState) { s.MountDir = r.Dir })
 		m, err := a.mount.start(ctx, r, a.daemon.listServers())
 		a.updateState(func(s *control.NodeState) { s.Mount = m })
 		return m, err

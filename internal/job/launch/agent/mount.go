@@ -132,7 +132,8 @@ func (m *mount) start(ctx context.Context, r control.MountRequest, servers []str
 	return state, nil
 }
 
-// spawn returns once a new process has mounted. If it fails, it first waits for that process and its children.
+// spawn returns once a new process has mounted. If it fails, it first waits up to timing.CleanupTimeout for
+// that process and its children.
 func (m *mount) spawn(
 	ctx context.Context, r control.MountRequest, servers []string,
 ) (_ *localcluster.Child, _ *fusefs.Connection, err error) {
@@ -146,7 +147,10 @@ func (m *mount) spawn(
 		_ = descendantsEnd.Close()
 		if err != nil {
 			_ = descendants.SetReadDeadline(time.Now().Add(timing.CleanupTimeout)) // pipes support deadlines
-			_, _ = io.ReadAll(descendants)
+			if _, late := io.ReadAll(descendants); late != nil {
+				const format = "fusermount is still running; if it leaves a mount behind, run 'benchfs umount %s'"
+				err = errors.Join(err, fmt.Errorf(format, r.Dir))
+			}
 		}
 		_ = descendants.Close()
 	}()
@@ -213,15 +217,21 @@ func (m *mount) spawn(
 	return c, conn, nil
 }
 
-// adopt takes over what is left of a predecessor's mount.
-func (m *mount) adopt(state control.MountState) {
+// adopt takes over what is left of a predecessor's mount. dir is where that was asked to mount, or "".
+func (m *mount) adopt(dir string, state control.MountState) {
 	// The process is already exiting, since its liveness pipe has ended.
 	if c := localcluster.Adopt("--control-dir", m.dir); c != nil {
 		c.Signal(syscall.SIGCONT)
 		_ = c.Stop(control.PingTimeout) // its status is unknown
 	}
+
+	// The predecessor may have mounted without having said so. No task can have started then, so the dead mount
+	// protects nothing. It cannot be left to start, because a job that is ending does not repeat the request.
 	if state.Point == "" {
-		return // start removes a mount that the coordinator has not heard of
+		if err := removeStale(dir); err != nil {
+			m.events.add(err.Error())
+		}
+		return
 	}
 	m.state = state
 	m.status.Writers, m.inherited = mountproc.ReadLastReport(m.dir)

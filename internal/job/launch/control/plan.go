@@ -71,6 +71,7 @@ type NodeState struct {
 	Hello       Hello // the addresses to keep
 	Coordinator LivenessPort
 	Peers       []string // set once the daemon is to run
+	MountDir    string   // set before the mount is requested, and so even if its agent dies before it can respond
 	Mount       MountState
 	Takeover    *Takeover    // set while the cluster holds results that must be staged out
 	Stop        *StopRequest // set once the node is stopping
