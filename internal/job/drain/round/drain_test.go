@@ -257,6 +257,28 @@ func TestFullDestinationFailsRounds(t *testing.T) {
 	}
 }
 
+// All files have been copied, so none is named as missing, and not even the survivors can be saved.
+func TestFullDestinationSaysThatNothingWasPublished(t *testing.T) {
+	if !failpoint.Enabled {
+		t.Skip("needs the failpoints build tag")
+	}
+
+	for _, spec := range []string{"dst:/out", "+dst:/out"} {
+		withFixture(t, 1, func(f *fixture) {
+			f.start("job", spec)
+			f.do("/out/f=1")
+			f.must(failpoint.Set("publish.record.before", "error(ENOSPC)"))
+			defer failpoint.Set("publish.record.before", "")
+
+			r := f.finish()
+			said := fmt.Sprint(r.Err(), r.Specs[0].Notices)
+			if !r.Salvageable || !strings.Contains(said, "nothing was published") {
+				f.t.Errorf("%s: salvageable: %v; said: %s", spec, r.Salvageable, said)
+			}
+		})
+	}
+}
+
 func TestSuccessorFindsInaccessibleFiles(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.start("job", "+dst:/out")

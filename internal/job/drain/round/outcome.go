@@ -84,6 +84,7 @@ func (p *part) saveSurvivors(ctx context.Context, reasons []string) {
 	dir, err := p.dest.SaveSurvivors(ctx, p.listFiles(false), p.dirs, missing)
 	if err != nil {
 		p.result.Failure = errors.Join(p.result.Failure, p.wrapError(fmt.Errorf("save the survivors: %w", err)))
+		p.addNotice("nothing was published to " + p.quotePath(".")) // the files that were copied are not listed
 		return
 	}
 	p.result.Survivors = p.formatPath(dir)
