@@ -149,7 +149,8 @@ var seedSchedules = [][]string{
 		"c's 0 to 1", "a's 1 to 1",
 		"1 is partitioned from the metadata", "1 is marked down", "2 gets the map", "3 gets the map",
 		"1 reconnects", "1 resyncs", "1 resyncs", "version 100000001 to 2",
-		"c's 0 to 2",
+		"c's 0 to 2", "version 200000000 to 3", "version 200000000 to 3",
+		"c's 0 to 3", "c's 0 to 2", // this read starts after the retry's response, and before b's write can hide a loss
 	},
 	{ // a client with a stale map reads from a live target that is leaving the chain
 		"c's 0 to 1", "3 is decommissioned", "1 gets the map", "2 gets the map", "1 resyncs",
