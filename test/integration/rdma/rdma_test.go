@@ -211,6 +211,26 @@ func TestSilentAtStart(t *testing.T) {
 	j.expect(j.finish(), "file data moves over TCP")
 }
 
+// UCX sets up a connection with datagrams, and treats one that the device cannot send as fatal. TestFaults takes the
+// link down at a random moment, and so meets that case only now and then.
+func TestConnectWhileLinkIsDown(t *testing.T) {
+	j := startJob(t, "", bothHosts+"--replicas 2")
+	j.awaitRDMA()
+
+	// The peer replaces its helper, and announces the new one over TCP. Our helpers then connect to it. No data moves
+	// meanwhile, because a failed read could make them restart before they have sent a datagram.
+	func() {
+		defer j.sh("ip link set eth1 up")
+		j.sh("ip link set eth1 down; " + onPeer + "'pkill -KILL -x benchfs-ucx'")
+		j.await("failed datagram", func() bool { return strings.Contains(j.readLogs(), "ud_verbs.c") })
+		j.expect(j.readLogs(), "the RDMA port has failed")
+		j.sh(transfer)
+	}()
+
+	j.awaitRDMA()
+	j.finish()
+}
+
 var faults = []struct{ inject, repair string }{
 	{netem + "loss 100%", endNetem},
 	{netem + "loss 5% corrupt 2%", endNetem},

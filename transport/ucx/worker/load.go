@@ -4,7 +4,7 @@
 // that of the process, and is freed by exiting.
 package worker
 
-// #cgo LDFLAGS: -ldl
+// #cgo LDFLAGS: -ldl -rdynamic
 // #include "ucp.h"
 import "C"
 

@@ -49,17 +49,33 @@ var state = struct {
 // firstLog is UCX's first message since the last call of check. It is more specific than a status.
 var firstLog atomic.Pointer[string]
 
-// portChanged matches the events after which the workers' addresses may be stale. UCX only logs them, and aborts when
-// its next datagram fails.
-var portChanged = regexp.MustCompile(`Async event .*(GID table change|LID change|P_Key change|local catastrophic)`)
+// portFailed matches UCX's two ways of saying that its workers have become unusable. When a link goes down, either can
+// come first:
+//
+//   - An event after which the workers' addresses may be stale. UCX only logs it, and keeps sending datagrams.
+//   - A datagram that the device has not sent, after which its queue pair sends no other. UCX treats that as fatal.
+//     The same message with another status, such as a protection error, shows a bug, and must remain a crash.
+var portFailed = regexp.MustCompile(`Async event .*(GID table change|LID change|P_Key change|local catastrophic)` +
+	`|^ud_verbs[.]c:.* completion.*: (Work Request Flushed Error|local QP operation error)`)
+
+// exitIfPortFailed ends the process if UCX's message calls for new workers. The parent then shows the last line of
+// our output to the user, and starts another process.
+//
+//export exitIfPortFailed
+func exitIfPortFailed(message *C.char) {
+	if text := C.GoString(message); portFailed.MatchString(text) {
+		const format = "the RDMA port has failed or changed its address; check its link with 'rdma link' (UCX: %s)\n"
+
+		// UCX calls the error fatal, but the job continues over TCP.
+		fmt.Fprintf(os.Stderr, format, strings.Replace(strings.TrimSpace(text), "Fatal: ", "", 1))
+		os.Exit(1)
+	}
+}
 
 //export onLog
 func onLog(message *C.char) {
+	exitIfPortFailed(message)
 	text := C.GoString(message)
-	if portChanged.MatchString(text) {
-		fmt.Fprintln(os.Stderr, text)
-		os.Exit(1) // the parent starts another process
-	}
 	firstLog.CompareAndSwap(nil, &text)
 }
 

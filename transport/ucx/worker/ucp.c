@@ -1,8 +1,12 @@
 //go:build ucx
 
+#define _GNU_SOURCE // for basename
+
 #include <dlfcn.h>
 #include <signal.h>
 #include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
 #include <ucm/api/ucm.h>
 #include <ucs/debug/log_def.h>
 #include <uct/api/uct.h>
@@ -33,6 +37,24 @@ static ucs_log_func_rc_t on_log(const char *file, unsigned line, const char *fun
 	vsnprintf(text, sizeof text, format, args);
 	onLog(text);
 	return UCS_LOG_FUNC_RC_STOP;
+}
+
+// UCX reports a failed assertion or datagram by calling this function, and offers no handler for that. The executable
+// exports this definition, so the dynamic linker prefers it to the one in libucs, which prints the text and aborts.
+// If a later UCX stops calling it, a failed datagram is merely reported as a crash again.
+void ucs_fatal_error_format(const char *file, unsigned line, const char *function, const char *format, ...) {
+	char message[400];
+	va_list args;
+	va_start(args, format);
+	vsnprintf(message, sizeof message, format, args);
+	va_end(args);
+
+	char text[500];
+	snprintf(text, sizeof text, "%s:%u %s", basename(file), line, message);
+	exitIfPortFailed(text);
+
+	fprintf(stderr, "%s\n", text);
+	abort();
 }
 
 const char *load_ucx(unsigned *major, unsigned *minor) {

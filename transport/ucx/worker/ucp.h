@@ -2,6 +2,9 @@
 #include <stdint.h>
 #include <ucp/api/ucp.h>
 
+// The executable exports its symbols for the sake of ucs_fatal_error_format. These must not replace a library's.
+#pragma GCC visibility push(hidden)
+
 // A peer is an endpoint with the key of its region.
 typedef struct {
 	uint64_t region;
@@ -33,3 +36,5 @@ void describe_peer(peer *p, char *text, size_t n);
 int progress(void);
 // arm returns whether the descriptors will signal the next event.
 int arm(void);
+
+#pragma GCC visibility pop
