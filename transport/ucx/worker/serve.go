@@ -49,12 +49,12 @@ var state = struct {
 // firstLog is UCX's first message since the last call of check. It is more specific than a status.
 var firstLog atomic.Pointer[string]
 
-// portFailed matches UCX's two ways of saying that its workers have become unusable. When a link goes down, either can
-// come first:
+// portFailed matches the messages of UCX which show that a change of the port has made its workers unusable:
 //
 //   - An event after which the workers' addresses may be stale. UCX only logs it, and keeps sending datagrams.
-//   - A datagram that the device has not sent, after which its queue pair sends no other. UCX treats that as fatal.
-//     The same message with another status, such as a protection error, shows a bug, and must remain a crash.
+//   - A failed datagram of the verbs transport, which UCX treats as fatal. Soft-RoCE gives a datagram for which it
+//     finds no route the status "local QP operation error", and then flushes all other requests of that queue pair.
+//     Other statuses, such as a protection error, show a bug, and must remain a crash.
 var portFailed = regexp.MustCompile(`Async event .*(GID table change|LID change|P_Key change|local catastrophic)` +
 	`|^ud_verbs[.]c:.* completion.*: (Work Request Flushed Error|local QP operation error)`)
 

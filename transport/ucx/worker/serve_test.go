@@ -7,7 +7,7 @@ import "testing"
 // A crash that is taken for a failure of the port would send the user to check a link that works, and would hide the
 // bug from the tests that inject faults.
 func TestPortFailed(t *testing.T) {
-	const received = "Fatal: receive completion[0] with error on rxe0/0x7a7a90: Work Request Flushed Error, vendor_err 0x0"
+	const received = "Fatal: receive completion[0] with error on rxe0/0x7a7a90: Work Request Flushed Error"
 	const sent = "Fatal: Send completion (wr_id=0x1 with error: "
 	for message, want := range map[string]bool{
 		"IB Async event on rxe0: GID table change on port 1":      true,

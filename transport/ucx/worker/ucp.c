@@ -31,30 +31,40 @@ static ucp_mem_h memory;
 enum { INITIATOR, TARGET, WORKERS };
 static ucp_worker_h workers[WORKERS];
 
-static ucs_log_func_rc_t on_log(const char *file, unsigned line, const char *function, ucs_log_level_t level,
-                                const ucs_log_component_config_t *component, const char *format, va_list args) {
-	char text[400];
-	vsnprintf(text, sizeof text, format, args);
-	onLog(text);
-	return UCS_LOG_FUNC_RC_STOP;
-}
-
-// UCX reports a failed assertion or datagram by calling this function, and offers no handler for that. The executable
-// exports this definition, so the dynamic linker prefers it to the one in libucs, which prints the text and aborts.
-// If a later UCX stops calling it, a failed datagram is merely reported as a crash again.
-void ucs_fatal_error_format(const char *file, unsigned line, const char *function, const char *format, ...) {
-	char message[400];
-	va_list args;
-	va_start(args, format);
-	vsnprintf(message, sizeof message, format, args);
-	va_end(args);
-
+// end_process handles an error after which UCX cannot continue. Unless the port has failed, that is a crash.
+static _Noreturn void end_process(const char *file, unsigned line, const char *prefix, const char *message) {
 	char text[500];
-	snprintf(text, sizeof text, "%s:%u %s", basename(file), line, message);
+	snprintf(text, sizeof text, "%s:%u %s%s", basename(file), line, prefix, message);
 	exitIfPortFailed(text);
 
 	fprintf(stderr, "%s\n", text);
 	abort();
+}
+
+static ucs_log_func_rc_t on_log(const char *file, unsigned line, const char *function, ucs_log_level_t level,
+                                const ucs_log_component_config_t *component, const char *format, va_list args) {
+	char text[400];
+	vsnprintf(text, sizeof text, format, args);
+
+	// The mlx5 transports report a failed queue pair at this level, and rely on the handler to end the process, as
+	// UCX's own does. If we returned, the process would keep a dead queue pair, and its parent would not replace it.
+	if (level == UCS_LOG_LEVEL_FATAL)
+		end_process(file, line, "Fatal: ", text);
+
+	onLog(text);
+	return UCS_LOG_FUNC_RC_STOP;
+}
+
+// UCX calls this function for a failed assertion, and for a failed datagram of its verbs transport. It offers no
+// handler for those. The executable exports this definition, so the dynamic linker prefers it to the one in libucs,
+// which prints the text and aborts. If a later UCX stops calling it, a failed datagram is merely a crash again.
+void ucs_fatal_error_format(const char *file, unsigned line, const char *function, const char *format, ...) {
+	char text[400];
+	va_list args;
+	va_start(args, format);
+	vsnprintf(text, sizeof text, format, args);
+	va_end(args);
+	end_process(file, line, "", text);
 }
 
 const char *load_ucx(unsigned *major, unsigned *minor) {

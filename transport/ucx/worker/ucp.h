@@ -2,7 +2,8 @@
 #include <stdint.h>
 #include <ucp/api/ucp.h>
 
-// The executable exports its symbols for the sake of ucs_fatal_error_format. These must not replace a library's.
+// The executable exports its symbols for the sake of ucs_fatal_error_format. The functions below are hidden, so that
+// they cannot replace a library's function of the same name.
 #pragma GCC visibility push(hidden)
 
 // A peer is an endpoint with the key of its region.
