@@ -80,3 +80,22 @@ func TestRunOnRestrictedSites(t *testing.T) {
 		})
 	}
 }
+
+// Users without a passwd entry are advised to become root in a namespace of their own. That shares /tmp, where each
+// user's clusters are registered.
+func TestMappedRootsHaveTheirOwnRegistries(t *testing.T) {
+	sandbox.NeedRoot(t, "create namespaces")
+	t.Parallel()
+	const script = `cd "$BIN"; mount -t tmpfs none /tmp; mkdir /tmp/bin; cp benchfs benchfsd /tmp/bin; cd /tmp
+		for user in 1 2; do
+			PATH=/tmp/bin:$PATH HOME=/tmp TMPDIR=/tmp setpriv --reuid $user --regid $user --clear-groups \
+				unshare --map-root-user benchfs run -- env -u BENCHFS_SECRET_FILE benchfs mkdir /d
+		done
+		stat -c '%n %u' benchfs-? >registries
+		printf 'benchfs-1 1\nbenchfs-2 2\n' | diff - registries`
+	cmd := exec.Command("timeout", "300", "unshare", "--mount", "sh", "-ec", script)
+	cmd.Env = append(os.Environ(), "BIN="+Build(t))
+	if out, err := cmd.CombinedOutput(); err != nil {
+		t.Errorf("%v:\n%s", err, out)
+	}
+}

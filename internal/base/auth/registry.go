@@ -20,7 +20,24 @@ import (
 // The registry tells a user's commands which credential files belong to a server. It holds only
 // their paths, in one file per address. Like tmux's sockets it is in /tmp, because $HOME, $TMPDIR and
 // $XDG_RUNTIME_DIR differ or are missing under sudo, cron and batch schedulers.
-func registryDir(uid int) string { return fmt.Sprint("/tmp/benchfs-", uid) }
+func registryDir(uid int) string {
+	// Each user is root in a namespace from 'unshare --map-root-user', which shares /tmp. Under that ID, the first of
+	// them would take the directory from all others, and from the real root.
+	idMap, _ := os.ReadFile("/proc/self/uid_map") // without it, there is no namespace that we could know of
+	return fmt.Sprint("/tmp/benchfs-", findOuterID(string(idMap), int64(uid)))
+}
+
+// findOuterID returns the ID that the parent of a user namespace has for id, or id if that is not mapped. idMap has the
+// format of /proc/self/uid_map; see user_namespaces(7).
+func findOuterID(idMap string, id int64) int64 {
+	for line := range strings.Lines(idMap) {
+		var inner, outer, count int64
+		if _, err := fmt.Sscan(line, &inner, &outer, &count); err == nil && id >= inner && id-inner < count {
+			return outer + id - inner
+		}
+	}
+	return id
+}
 
 // checkRegistry returns an error unless only uid can have written its registry.
 func checkRegistry(uid int) error {
