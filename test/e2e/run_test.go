@@ -537,19 +537,25 @@ func TestRunSalvagesOnceTheNodeIsBack(t *testing.T) {
 
 func TestRunReplacesStaleMount(t *testing.T) {
 	NeedMount(t)
-	j := newLocalJob(t)
-	j.start(`benchfs run --scratch killed --mount fs -- sh -ec 'benchfs run --mount fs true || echo started; ` +
-		`exec sleep 600'`)
-	j.awaitOutput("started")
-	j.expect("log", "already mounted")
-	j.signal("", syscall.SIGSTOP)
-	j.signal("", syscall.SIGKILL)
-	j.wait(-1)
-	j.await("a stale mount", func() bool {
-		return syscall.Statfs(j.dir+"/fs", new(syscall.Statfs_t)) == syscall.ENOTCONN
-	})
-	j.run(0,
-		`benchfs run --mount fs -o noexec --interface lo -- grep "$PWD/fs fuse.benchfs .*noexec" /proc/self/mounts`)
+	t.Parallel()
+	for _, point := range []string{"fs", "link"} {
+		t.Run(point, func(t *testing.T) {
+			j := newLocalJob(t)
+			sh(t, j.dir, "mkdir -p fs; ln -s fs link")
+			j.start(`benchfs run --scratch killed --mount ` + point + ` -- sh -ec '
+				benchfs run --mount fs true || echo started; exec sleep 600'`)
+			j.awaitOutput("started")
+			j.expect("log", "already mounted")
+			j.signal("", syscall.SIGSTOP)
+			j.signal("", syscall.SIGKILL)
+			j.wait(-1)
+			j.await("a stale mount", func() bool {
+				return syscall.Statfs(j.dir+"/fs", new(syscall.Statfs_t)) == syscall.ENOTCONN
+			})
+			j.run(0, `benchfs run --mount `+point+` -o noexec --interface lo -- \
+				grep "$PWD/fs fuse.benchfs .*noexec" /proc/self/mounts`)
+		})
+	}
 }
 
 func TestRunFailsBeforeTheCommand(t *testing.T) {

@@ -460,8 +460,24 @@ func removeStale(dir string) error {
 	if err != unix.ENOTCONN && err != unix.ECONNABORTED {
 		return nil
 	}
-	if err := fusefs.Unmount(dir, true); err != nil {
+	if err := fusefs.Unmount(resolveMountPoint(dir), true); err != nil {
 		return fmt.Errorf("remove stale mount %s: %w", dir, err)
 	}
 	return nil
+}
+
+// resolveMountPoint returns dir without symbolic links, which an unmount does not follow, or dir itself if that fails.
+// filepath.EvalSymlinks would fail on a dead mount, whereas an open with O_PATH sends the mount no request.
+func resolveMountPoint(dir string) string {
+	fd, err := unix.Open(dir, unix.O_PATH|unix.O_CLOEXEC, 0)
+	if err != nil {
+		return dir
+	}
+	defer unix.Close(fd)
+
+	resolved, err := os.Readlink(fmt.Sprint("/proc/self/fd/", fd))
+	if err != nil {
+		return dir
+	}
+	return resolved
 }
