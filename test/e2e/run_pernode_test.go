@@ -30,6 +30,11 @@ const (
 		echo started; until [ "$end" -o -s exit$r ]; do sleep 0.05 || :; done
 		sleep 0.3 || :; exit $(cat exit$r || echo 0)'`
 
+	// saveOnce saves a file for each rank, and waits. A run that finds those files succeeds at once.
+	saveOnce = `--outage-timeout 1h --drain out:/ -- sh -ec 'cd $BENCHFS_MOUNT
+		if [ -e $NODE_RANK ]; then exit; fi
+		echo saved >$NODE_RANK; benchfs drain wait; echo started; sleep 600'`
+
 	// ignoreFailedSave exits with 0 after SIGTERM, even if it cannot write.
 	ignoreFailedSave = `--drain out:/ -- sh -ec 'trap end=1 TERM; echo started
 		until [ "$end" ]; do sleep 0.05 || :; done; echo saved >$BENCHFS_MOUNT/$BENCHFS_NODE_RANK || :'`
@@ -57,6 +62,16 @@ func newPerNodeJobOn(t *testing.T, s *hosts.Site) *perNodeJob {
 		}
 	})
 	return j
+}
+
+// newPerNodeJobWithSpares is like newPerNodeJob, with further hosts for replacements. Those have the numbers from 3 on.
+func newPerNodeJobWithSpares(t *testing.T, spares int) *perNodeJob {
+	hosts.Require(t)
+	t.Parallel()
+	s, err := hosts.Open(hosts.Config{Hosts: 3 + spares, Bin: Build(t), DiskBytes: 4 << 30})
+	mustSucceed(t, err)
+	t.Cleanup(func() { mustSucceed(t, s.Close()) })
+	return newPerNodeJobOn(t, s)
 }
 
 // start starts an instance, and returns its number.
@@ -390,17 +405,10 @@ func TestRunPerNodeReplacement(t *testing.T) {
 	hosts.Require(t)
 	for lost, message := range map[int]string{2: "has been replaced", 0: "rank 0 is gone"} {
 		t.Run(fmt.Sprint("rank ", lost), func(t *testing.T) {
-			t.Parallel()
 			const spareHost = 3
-			s, err := hosts.Open(hosts.Config{Hosts: spareHost + 1, Bin: Build(t), DiskBytes: 4 << 30})
-			mustSucceed(t, err)
-			t.Cleanup(func() { mustSucceed(t, s.Close()) })
-			j := newPerNodeJobOn(t, s)
+			j := newPerNodeJobWithSpares(t, 1)
 
-			// The second run only checks that it has the first one's results.
-			const line = byDirectory + `--outage-timeout 1h --drain out:/ -- sh -ec 'cd $BENCHFS_MOUNT
-				if [ -e $NODE_RANK ]; then exit; fi
-				echo saved >$NODE_RANK; benchfs drain wait; echo started; sleep 600'`
+			const line = byDirectory + saveOnce
 			j.awaitOutput("started", j.startAll(line)...)
 			survivors := slices.DeleteFunc([]int{0, 1, 2}, func(rank int) bool { return rank == lost })
 
@@ -422,13 +430,8 @@ func TestRunPerNodeReplacement(t *testing.T) {
 // A suspended host is replaced, and wakes up during the next run. It must leave, and say why, without ending that run.
 func TestRunPerNodeReplacedInstanceReturns(t *testing.T) {
 	tier.Require(t, tier.Long)
-	hosts.Require(t)
-	t.Parallel()
 	const lost, spareHost = 2, 3
-	s, err := hosts.Open(hosts.Config{Hosts: spareHost + 1, Bin: Build(t), DiskBytes: 4 << 30})
-	mustSucceed(t, err)
-	t.Cleanup(func() { mustSucceed(t, s.Close()) })
-	j := newPerNodeJobOn(t, s)
+	j := newPerNodeJobWithSpares(t, 1)
 
 	const line = byDirectory + `--max-restarts 1 --outage-timeout 1h --drain out:/ -- sh -ec '
 		if [ -e $BENCHFS_MOUNT/$NODE_RANK ]; then echo resumed; until [ -e end ]; do sleep 0.05; done; exit; fi
@@ -450,16 +453,9 @@ func TestRunPerNodeReplacedInstanceReturns(t *testing.T) {
 // Two of three hosts vanish and are replaced. Rank 0 must not wait for a leader at each step of its end.
 func TestRunPerNodeQuorumReplaced(t *testing.T) {
 	tier.Require(t, tier.Long)
-	hosts.Require(t)
-	t.Parallel()
-	s, err := hosts.Open(hosts.Config{Hosts: 5, Bin: Build(t), DiskBytes: 4 << 30})
-	mustSucceed(t, err)
-	t.Cleanup(func() { mustSucceed(t, s.Close()) })
-	j := newPerNodeJobOn(t, s)
+	j := newPerNodeJobWithSpares(t, 2)
 
-	const line = byDirectory + `--outage-timeout 1h --drain out:/ -- sh -ec 'cd $BENCHFS_MOUNT
-		if [ -e $NODE_RANK ]; then exit; fi
-		echo saved >$NODE_RANK; benchfs drain wait; echo started; sleep 600'`
+	const line = byDirectory + saveOnce
 	j.awaitOutput("started", j.startAll(line)...)
 	mustSucceed(t, j.Hosts[1].PowerOff(), j.Hosts[2].PowerOff())
 	start := time.Now()
@@ -471,6 +467,68 @@ func TestRunPerNodeQuorumReplaced(t *testing.T) {
 
 	j.expectExit(0, "", append(next, j.start(0, 0, line))...)
 	j.expectSaved(0, 1, 2)
+}
+
+// Rank 0 vanishes, and so does the node that has taken over from it. The last one must not wait for that node either.
+func TestRunPerNodeSuccessorReplaced(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newPerNodeJobWithSpares(t, 2)
+
+	// The delay keeps rank 1 from finishing the job before it vanishes.
+	const line = byDirectory + saveOnce
+	const neverFinish = "export BENCHFS_FAILPOINTS='stage.disarm.before=sleep(1h)'; "
+	j.awaitOutput("started", j.start(0, 0, line), j.start(1, 1, neverFinish+line), j.start(2, 2, line))
+	mustSucceed(t, j.Hosts[0].PowerOff())
+	next := []int{j.start(3, 0, line)}
+	j.awaitOutput("rank1 continues with stage-out", 1)
+
+	mustSucceed(t, j.Hosts[1].PowerOff())
+	next = append(next, j.start(4, 1, line))
+	j.expectExit(interrupted, "rank 0 is gone", 2)
+
+	j.expectExit(0, "", append(next, j.start(2, 2, line))...)
+	j.expectSaved(0, 1, 2)
+}
+
+// A host vanishes after all commands have succeeded. Whichever step of the job's end that hits, the other instances
+// must agree on another run, or the scheduler's replacement would have no job to join.
+func TestRunPerNodeLosesNodeAtTheEnd(t *testing.T) {
+	tier.Require(t, tier.Long)
+	hosts.Require(t)
+	t.Parallel()
+	const lost, spareHost = 2, 3
+	const line = byDirectory + `--outage-timeout 1h --stage-out out:/ -- sh -c 'echo saved >$BENCHFS_MOUNT/$NODE_RANK'`
+	start := func(t *testing.T, failpoints string) *perNodeJob {
+		j := newPerNodeJobWithSpares(t, 1)
+		j.startAll("export BENCHFS_FAILPOINTS='" + failpoints + "'; " + line)
+		return j
+	}
+
+	// In these, the scheduler is slow, and no replacement tells the job of its loss.
+	for name, failpoints := range map[string]string{
+		"during a stage-out that succeeds": "publish.record.before=1*sleep(20s)",
+		"before a stage-out fails":         "publish.record.before=1*sleep(4s);publish.step.before=error(EIO)",
+	} {
+		t.Run(name, func(t *testing.T) {
+			j := start(t, failpoints)
+			j.awaitOutput("stage-out to", 0)
+			mustSucceed(t, j.Hosts[lost].PowerOff())
+			j.expectExit(interrupted, "", 0, 1)
+			j.awaitOutput("rank2: node lost", 0)
+		})
+	}
+
+	t.Run("during the cleanup", func(t *testing.T) {
+		j := start(t, "stage.disarm.before=sleep(4s)")
+		j.awaitOutput(": done", 0)
+		mustSucceed(t, j.Hosts[lost].PowerOff())
+		j.awaitOutput("rank2: cannot remove the job's data", 0)
+
+		next := j.start(spareHost, lost, line)
+		j.expectExit(interrupted, "has been replaced", 0, 1)
+		j.expectSaved(0, 1, 2)
+		j.expectExit(0, "", next, j.start(0, 0, line), j.start(1, 1, line))
+	})
 }
 
 // Only the evicted instance exits. The others start over, and meet its replacement.

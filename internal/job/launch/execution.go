@@ -186,7 +186,7 @@ func (e *execution) finish(ctx, waiting context.Context, s *finalizer, record jo
 	o := e.outputs
 	g := o.g
 	profiles, salvageable, stageErr := s.saveResults(ctx, o)
-	i.lostNode = j.instances != nil && j.instances.HasLostInstance() || s.hasLostNode(waiting)
+	i.lostNode = j.instances != nil && j.instances.HasLostInstance() || s.hasLostNode(waiting, stageErr != nil)
 	i.lostDestination = o.isSuperseded()
 	o.close(salvageable)
 	record.Profiles = profiles

@@ -134,7 +134,7 @@ func TestWaitForCrashedDaemon(t *testing.T) {
 				waiting, cancel := context.WithTimeout(t.Context(), tt.graceEnd)
 				defer cancel()
 
-				isLost := newFinalizer(g, nil).hasLostNode(waiting)
+				isLost := newFinalizer(g, nil).hasLostNode(waiting, false)
 				waited := time.Since(start).Round(time.Second)
 				if isLost != tt.wantLost || waited != tt.wantWait {
 					t.Errorf("lost: %t after %v, want %t after %v", isLost, waited, tt.wantLost, tt.wantWait)

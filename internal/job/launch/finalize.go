@@ -210,14 +210,19 @@ func (s *finalizer) finalizeNode(ctx context.Context, n *node) (control.Finalize
 	return retryCall(ctx, n, control.MethodFinalize, control.None{})
 }
 
-// hasLostNode reports whether a mount has ended before its final commit, a node has not answered since the command has
-// ended, or a crashed daemon does not come back. It waits for such a daemon until rejoinTimeout has passed or waiting
-// has ended. It must follow finalize.
-func (s *finalizer) hasLostNode(waiting context.Context) bool {
+// hasLostNode reports whether a mount has ended or was unreachable before its final commit, a node is lost now, or a
+// crashed daemon does not come back. It waits for such a daemon until rejoinTimeout has passed or waiting has ended.
+// It must follow saveResults, and hasFailed says whether that has returned an error.
+func (s *finalizer) hasLostNode(waiting context.Context, hasFailed bool) bool {
+	// A host that has just vanished can fail the stage-out before its pings have been missing for long enough. Each
+	// request ends when its node has either answered or counts as lost, so the test below is then up to date.
+	if hasFailed {
+		_ = broadcast(s.g, control.MethodEcho, nil)
+	}
+
 	isLost := func(n *node) bool {
 		e := s.endings[n]
-		isUnreachable := errors.Is(e.err, errNodeLost) || e.silent && n.isLost()
-		return e.finalized.Ended != "" || isUnreachable
+		return e.finalized.Ended != "" || errors.Is(e.err, errNodeLost) || n.isLost()
 	}
 	if slices.ContainsFunc(s.g.nodes, isLost) {
 		return true

@@ -605,13 +605,16 @@ func (a *agent) followCoordinators(ctx, orphaned context.Context) {
 	context.AfterFunc(orphaned, cancel)
 
 	for tried := false; ; {
-		// orphaned says nothing about the replacements. But it must hold for more than the first round, since a ping
-		// from before the loss may still be pending, and lead back here.
-		watching := ctx
-		if a.getState().Coordinator.ID == first {
-			watching = untilOrphaned
+		// This returns at once in all rounds after orphaned has ended. A ping from before the loss may still be
+		// pending, and lead back here.
+		a.coordinator.AwaitLoss(untilOrphaned, a.plan.Outage)
+
+		// orphaned does not say that a replacement is gone too. But the scheduler's next run may be waiting for this
+		// node, and nothing would tell us if the replacement's host vanished as well. So it gets only the time after
+		// which it would itself continue without this node.
+		if orphaned.Err() != nil && a.getState().Coordinator.ID != first {
+			a.coordinator.AwaitLoss(ctx, min(a.plan.Outage, control.LostAfter))
 		}
-		a.coordinator.AwaitLoss(watching, a.plan.Outage)
 
 		// Unless the agent is armed, there are no results to save, and it can clean up at once.
 		t := a.getState().Takeover

@@ -127,9 +127,7 @@ func (c *Config) lead(ctx context.Context, r *rendezvous, a *participant, report
 	defer cancel()
 	context.AfterFunc(m.ending, cancel)
 	code, err := c.Coordinate(starting, m, node)
-	if err != nil {
-		m.loseSilent(ctx)
-	}
+	m.confirmOutcome(ctx, code, err)
 
 	// A signal cancels the start at once, and this instance's own report of it may still be on its way.
 	m.update(func() {

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
+	"log"
 	"math/rand/v2"
 	"slices"
 	"testing"
@@ -193,10 +195,28 @@ func TestReplacementCountsWhileTheJobIsEnding(t *testing.T) {
 	}
 }
 
-func TestFailedStartIsInterruptedOnlyIfAnInstanceIsSilent(t *testing.T) {
-	for isAlive, want := range map[bool]int{true: 0, false: process.ExitInterrupted} {
+func TestOutcomeIsInterruptedOnlyIfAnInstanceIsSilent(t *testing.T) {
+	const outage = 10 * time.Minute
+	const never = time.Hour
+	failedStart := errors.New("no response")
+	for _, tt := range []struct {
+		name                 string
+		err                  error
+		answersAt, replaceAt time.Duration
+		want                 int
+		wantWait             time.Duration // at most
+	}{
+		{"failed start, alive", failedStart, control.PingTimeout, never, 0, control.PingTimeout},
+		{"failed start, silent", failedStart, never, never, process.ExitInterrupted, control.LostAfter},
+		{"success after an outage", nil, time.Minute, never, 0, time.Minute},
+		{"success, silent", nil, never, never, process.ExitInterrupted, outage},
+		{"success, replaced", nil, never, time.Minute, process.ExitInterrupted, time.Minute + 2*control.LostAfter},
+	} {
 		synctest.Test(t, func(t *testing.T) {
-			m := &Server{participants: newParticipantList(newStatus(0, 3)), changed: make(chan struct{})}
+			m := &Server{
+				config: &Config{Outage: outage}, log: log.New(io.Discard, "", 0),
+				participants: newParticipantList(newStatus(0, 3)), changed: make(chan struct{}),
+			}
 			m.ending, m.cancel = context.WithCancelCause(t.Context())
 			status := newStatus(1, 3)
 			_, err := m.participants.admit(status.Arrival, time.Now())
@@ -205,12 +225,18 @@ func TestFailedStartIsInterruptedOnlyIfAnInstanceIsSilent(t *testing.T) {
 			treetest.Must(t, err)
 
 			time.Sleep(time.Millisecond)
-			if isAlive {
-				time.AfterFunc(control.PingTimeout, func() { _, _ = m.receive(t.Context(), status) })
+			start := time.Now()
+			time.AfterFunc(tt.answersAt, func() { _, _ = m.receive(t.Context(), status) })
+			replacement := status
+			replacement.Arrival.ID = "replacement"
+			for _, at := range []time.Duration{tt.replaceAt, tt.replaceAt + 2*control.LostAfter} {
+				time.AfterFunc(at, func() { _, _ = m.receive(t.Context(), replacement) })
 			}
-			m.loseSilent(t.Context())
-			if code, err := m.conclude(0, errors.New("no response")); code != want {
-				t.Errorf("alive: %t: got %d, %v; want %d", isAlive, code, err, want)
+
+			m.confirmOutcome(t.Context(), 0, tt.err)
+			code, err := m.conclude(0, tt.err)
+			if waited := time.Since(start); code != tt.want || waited > tt.wantWait+time.Second {
+				t.Errorf("%s: got %d, %v after %v; want %d within %v", tt.name, code, err, waited, tt.want, tt.wantWait)
 			}
 		})
 	}

@@ -15,6 +15,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/dustin/go-humanize/english"
+
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/base/wait"
@@ -362,29 +364,55 @@ func (m *Server) IsGone(rank int) bool {
 	return m.holds(func() bool { return m.participants.seats[rank].gone })
 }
 
-// loseSilent follows a failure of the coordinator. A start that waits in vain for a vanished host fails like one that
-// is misconfigured, but is worth running again. So each instance must show that it is still there, or counts as lost.
-func (m *Server) loseSilent(ctx context.Context) {
-	r := &m.participants
-	if m.holds(func() bool { return r.seats[0].orders.Run != nil }) {
-		return // the end of a job finds its lost nodes itself
-	}
+// confirmOutcome follows the coordinator's end, with its exit code and error. Some results are right only if no host
+// has vanished unnoticed. For those, each instance must show that it is still there, or counts as lost.
+func (m *Server) confirmOutcome(ctx context.Context, code int, err error) {
+	hasRun := m.holds(func() bool { return m.participants.seats[0].orders.Run != nil })
+	switch {
+	// A start that waits in vain for a vanished host fails like one that is misconfigured, but is worth running again.
+	case err != nil && !hasRun:
+		m.loseSilent(ctx, control.LostAfter)
 
-	// Earlier requests prove nothing, since the host may have vanished just before the failure. New orders end the
-	// pending polls, so a live instance sends the next at once.
+	// An instance that has been told of a success exits for good. If the scheduler then replaced a silent one, its
+	// replacement would have no job to join, and would fail. So none is told until all have answered. A mere outage
+	// must not cause another run, and gets its usual time. The arrival of a replacement ends that wait.
+	case err == nil && code == 0:
+		m.loseSilent(ctx, m.config.Outage)
+	}
+}
+
+// loseSilent waits until each instance has sent another request, or is gone. After patience, it counts the others as
+// lost. It gives up without that if ctx ends.
+func (m *Server) loseSilent(ctx context.Context, patience time.Duration) {
+	r := &m.participants
+
+	// Earlier requests prove nothing, since the host may have vanished a moment ago. New orders end the pending polls,
+	// so a live instance sends the next at once.
 	since := time.Now()
 	m.order(func(*orders) {})
-	isSilent := func(s *seat) bool { return s.isPresent() && s.heard.Before(since) }
-	haveAllResponded := func() bool { return !slices.ContainsFunc(r.seats[1:], isSilent) }
-	for end := since.Add(control.LostAfter); time.Now().Before(end) && !m.holds(haveAllResponded); {
-		if !backoff.Sleep(ctx, timing.PollInterval) {
+	var silent []*seat
+	haveAllResponded := func() bool {
+		silent = slices.DeleteFunc(slices.Clone(r.seats[1:]), func(s *seat) bool {
+			return !s.isPresent() || !s.heard.Before(since)
+		})
+		return len(silent) == 0
+	}
+
+	// A request without news wakes no waiter, so this has to poll. Most waits take one round trip.
+	pauses := backoff.Exponential{Min: time.Millisecond, Max: timing.PollInterval}
+	for isAnnounced := false; time.Since(since) < patience && !m.holds(haveAllResponded); {
+		if !isAnnounced && time.Since(since) > control.PingTimeout {
+			isAnnounced = true
+			m.log.Printf("waiting up to %v for %s to answer", patience, english.Plural(len(silent), "instance", ""))
+		}
+		if !pauses.Wait(ctx) {
 			return
 		}
 	}
 
 	m.update(func() {
-		for _, s := range r.seats[1:] {
-			if isSilent(s) {
+		if !haveAllResponded() {
+			for _, s := range silent {
 				r.lose(s, "does not answer")
 			}
 		}
