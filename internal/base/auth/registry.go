@@ -22,21 +22,25 @@ import (
 // $XDG_RUNTIME_DIR differ or are missing under sudo, cron and batch schedulers.
 func registryDir(uid int) string {
 	// Each user is root in a namespace from 'unshare --map-root-user', which shares /tmp. Under that ID, the first of
-	// them would take the directory from all others, and from the real root.
-	idMap, _ := os.ReadFile("/proc/self/uid_map") // without it, there is no namespace that we could know of
-	return fmt.Sprint("/tmp/benchfs-", findOuterID(string(idMap), int64(uid)))
+	// them would take the directory from all others, and from the real root. Other IDs are not translated: a container
+	// that keeps the user's ID does so with two namespaces, and the outer one calls that user root.
+	if uid == 0 {
+		uid = findOuterRoot()
+	}
+	return fmt.Sprint("/tmp/benchfs-", uid)
 }
 
-// findOuterID returns the ID that the parent of a user namespace has for id, or id if that is not mapped. idMap has the
-// format of /proc/self/uid_map; see user_namespaces(7).
-func findOuterID(idMap string, id int64) int64 {
-	for line := range strings.Lines(idMap) {
-		var inner, outer, count int64
-		if _, err := fmt.Sscan(line, &inner, &outer, &count); err == nil && id >= inner && id-inner < count {
-			return outer + id - inner
+// findOuterRoot returns the ID that the parent of this user namespace has for its root, or 0 if that is unknown.
+func findOuterRoot() int {
+	// Each line starts with an ID inside the namespace and the same ID outside; see user_namespaces(7).
+	idMap, _ := os.ReadFile("/proc/self/uid_map")
+	for line := range strings.Lines(string(idMap)) {
+		var inner, outer int
+		if _, err := fmt.Sscan(line, &inner, &outer); err == nil && inner == 0 {
+			return outer
 		}
 	}
-	return id
+	return 0
 }
 
 // checkRegistry returns an error unless only uid can have written its registry.
