@@ -186,7 +186,8 @@ func (e *execution) finish(ctx, waiting context.Context, s *finalizer, record jo
 	o := e.outputs
 	g := o.g
 	profiles, salvageable, stageErr := s.saveResults(ctx, o)
-	i.lostNode = j.instances != nil && j.instances.HasLostInstance() || s.hasLostNode(waiting, stageErr != nil)
+	hasFailed := stageErr != nil && ctx.Err() == nil // the error of an abort needs no other explanation
+	i.lostNode = j.instances != nil && j.instances.HasLostInstance() || s.hasLostNode(waiting, hasFailed)
 	i.lostDestination = o.isSuperseded()
 	o.close(salvageable)
 	record.Profiles = profiles

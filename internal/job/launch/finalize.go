@@ -212,7 +212,7 @@ func (s *finalizer) finalizeNode(ctx context.Context, n *node) (control.Finalize
 
 // hasLostNode reports whether a mount has ended or was unreachable before its final commit, a node is lost now, or a
 // crashed daemon does not come back. It waits for such a daemon until rejoinTimeout has passed or waiting has ended.
-// It must follow saveResults, and hasFailed says whether that has returned an error.
+// It must follow saveResults, and hasFailed says whether that has failed.
 func (s *finalizer) hasLostNode(waiting context.Context, hasFailed bool) bool {
 	// A host that has just vanished can fail the stage-out before its pings have been missing for long enough. Each
 	// request ends when its node has either answered or counts as lost, so the test below is then up to date.

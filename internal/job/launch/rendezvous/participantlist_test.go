@@ -198,19 +198,23 @@ func TestReplacementCountsWhileTheJobIsEnding(t *testing.T) {
 func TestOutcomeIsInterruptedOnlyIfAnInstanceIsSilent(t *testing.T) {
 	const outage = 10 * time.Minute
 	const never = time.Hour
+	const again = process.ExitInterrupted
 	failedStart := errors.New("no response")
 	for _, tt := range []struct {
-		name                 string
-		err                  error
-		answersAt, replaceAt time.Duration
-		want                 int
-		wantWait             time.Duration // at most
+		name                           string
+		err                            error
+		answersAt, replaceAt, signalAt time.Duration
+		want                           int
+		wantWait                       time.Duration // at most
 	}{
-		{"failed start, alive", failedStart, control.PingTimeout, never, 0, control.PingTimeout},
-		{"failed start, silent", failedStart, never, never, process.ExitInterrupted, control.LostAfter},
-		{"success after an outage", nil, time.Minute, never, 0, time.Minute},
-		{"success, silent", nil, never, never, process.ExitInterrupted, outage},
-		{"success, replaced", nil, never, time.Minute, process.ExitInterrupted, time.Minute + 2*control.LostAfter},
+		{"failed start, alive", failedStart, control.PingTimeout, never, never, 0, control.PingTimeout},
+		{"failed start, silent", failedStart, never, never, never, again, control.LostAfter},
+		{"success after an outage", nil, time.Minute, never, never, 0, time.Minute},
+		{"success, silent", nil, never, never, never, again, outage},
+		{"success, replaced", nil, never, time.Minute, never, again, time.Minute + 2*control.LostAfter},
+		{"success, signaled", nil, time.Second, never, 0, 0, time.Second},
+		{"success, silent and signaled", nil, never, never, 0, again, control.LostAfter},
+		{"success, silent and signaled later", nil, never, never, time.Minute, again, time.Minute},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			m := &Server{
@@ -233,7 +237,13 @@ func TestOutcomeIsInterruptedOnlyIfAnInstanceIsSilent(t *testing.T) {
 				time.AfterFunc(at, func() { _, _ = m.receive(t.Context(), replacement) })
 			}
 
-			m.confirmOutcome(t.Context(), 0, tt.err)
+			if tt.err == nil {
+				m.participants.seats[0].orders.Run = &RunOrder{}
+			}
+			ctx, cancel := context.WithTimeout(t.Context(), tt.signalAt)
+			defer cancel()
+
+			m.confirmOutcome(ctx, 0, tt.err)
 			code, err := m.conclude(0, tt.err)
 			if waited := time.Since(start); code != tt.want || waited > tt.wantWait+time.Second {
 				t.Errorf("%s: got %d, %v after %v; want %d within %v", tt.name, code, err, waited, tt.want, tt.wantWait)

@@ -365,25 +365,31 @@ func (m *Server) IsGone(rank int) bool {
 }
 
 // confirmOutcome follows the coordinator's end, with its exit code and error. Some results are right only if no host
-// has vanished unnoticed. For those, each instance must show that it is still there, or counts as lost.
+// has vanished unnoticed. For those, each instance must show that it is still there, or counts as lost. ctx ends with
+// a termination signal.
 func (m *Server) confirmOutcome(ctx context.Context, code int, err error) {
 	hasRun := m.holds(func() bool { return m.participants.seats[0].orders.Run != nil })
 	switch {
 	// A start that waits in vain for a vanished host fails like one that is misconfigured, but is worth running again.
-	case err != nil && !hasRun:
-		m.loseSilent(ctx, control.LostAfter)
+	case !hasRun && err != nil:
+		m.loseSilent(ctx, func() time.Duration { return control.LostAfter })
 
 	// An instance that has been told of a success exits for good. If the scheduler then replaced a silent one, its
-	// replacement would have no job to join, and would fail. So none is told until all have answered. A mere outage
-	// must not cause another run, and gets its usual time. The arrival of a replacement ends that wait.
-	case err == nil && code == 0:
-		m.loseSilent(ctx, m.config.Outage)
+	// replacement would have no job to join, and would fail. So none is told until all have answered.
+	case hasRun && err == nil && code == 0:
+		m.loseSilent(context.WithoutCancel(ctx), func() time.Duration {
+			// The instances cannot exit during this wait, so it must end before a scheduler's SIGKILL.
+			if ctx.Err() != nil || m.HasSignaledInstance() {
+				return min(m.config.Outage, control.LostAfter)
+			}
+			return m.config.Outage // the arrival of a replacement ends the wait sooner
+		})
 	}
 }
 
-// loseSilent waits until each instance has sent another request, or is gone. After patience, it counts the others as
-// lost. It gives up without that if ctx ends.
-func (m *Server) loseSilent(ctx context.Context, patience time.Duration) {
+// loseSilent waits until each instance has sent another request, or is gone. Once it has waited for as long as
+// getPatience returns by then, it counts the others as lost. It gives up without that if ctx ends.
+func (m *Server) loseSilent(ctx context.Context, getPatience func() time.Duration) {
 	r := &m.participants
 
 	// Earlier requests prove nothing, since the host may have vanished a moment ago. New orders end the pending polls,
@@ -398,16 +404,21 @@ func (m *Server) loseSilent(ctx context.Context, patience time.Duration) {
 		return len(silent) == 0
 	}
 
-	// A request without news wakes no waiter, so this has to poll. Most waits take one round trip.
+	// A request without news wakes no waiter, so this has to poll. Most waits take one round trip. The time is added up
+	// per pause, so that a suspension of this process does not count against the others.
 	pauses := backoff.Exponential{Min: time.Millisecond, Max: timing.PollInterval}
-	for isAnnounced := false; time.Since(since) < patience && !m.holds(haveAllResponded); {
-		if !isAnnounced && time.Since(since) > control.PingTimeout {
+	isAnnounced := false
+	for waited := time.Duration(0); waited < getPatience() && !m.holds(haveAllResponded); {
+		if !isAnnounced && waited > control.PingTimeout {
 			isAnnounced = true
-			m.log.Printf("waiting up to %v for %s to answer", patience, english.Plural(len(silent), "instance", ""))
+			instances := english.Plural(len(silent), "instance", "")
+			m.log.Printf("waiting up to %v for %s to answer", getPatience(), instances)
 		}
+		start := time.Now()
 		if !pauses.Wait(ctx) {
 			return
 		}
+		waited += control.MeasureWait(start)
 	}
 
 	m.update(func() {
