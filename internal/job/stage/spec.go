@@ -231,7 +231,7 @@ func checkDestination(ctx context.Context, s Spec, warn func(string)) error {
 	if s.Drain && store.IsFull(err) {
 		return nil // the drain removes old versions when it opens the destination, and fails then if it has no room
 	}
-	if err != nil && !errors.Is(err, store.ErrStaleCache) { // no job resumes from a stage-out
+	if err != nil && !errors.Is(err, store.ErrCannotResume) { // no job resumes from a stage-out
 		return err
 	}
 	if limits != 0 {

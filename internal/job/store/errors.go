@@ -2,6 +2,7 @@ package store
 
 import (
 	"errors"
+	"fmt"
 	"io/fs"
 	"net/http"
 	"os"
@@ -22,10 +23,22 @@ var (
 	ErrNotDir = errors.New("the destination has a file or symbolic link in place of a directory")
 )
 
-// ErrStaleCache means that a file system keeps showing old attributes, even to a caller that asks for current ones.
-// [Tree.Check] returns it only if all else works, along with the limits.
-var ErrStaleCache = errors.New("the file system shows outdated sizes from a cache that cannot be bypassed, so a " +
-	"job could resume from outdated files; mount it without that cache (sshfs: -o dir_cache=no), or use --stage-out")
+// ErrCannotResume means that a file system can take results, but that a job could not rely on what it reads back.
+// [Store.Check] returns it only if all else works, along with the limits.
+var ErrCannotResume = errors.New("the file system is not fit for --drain")
+
+// The reasons for [ErrCannotResume].
+var (
+	// ErrStaleCache means that a file system keeps showing old attributes, even to a caller that asks for current ones.
+	ErrStaleCache = fmt.Errorf("%w: it shows outdated sizes from a cache that cannot be bypassed, "+
+		"so a job could resume from outdated files; "+
+		"mount it without that cache (sshfs: -o dir_cache=no), or use --stage-out", ErrCannotResume)
+
+	// ErrHiddenLinks means that a file system stores symbolic links whose targets it then refuses to return.
+	ErrHiddenLinks = fmt.Errorf("%w: it refuses to read symbolic links that are absolute or contain '..', "+
+		"so a job that has saved one could not resume; if you trust its server, "+
+		"mount it without that restriction (sshfs: -o no_contain_symlinks), or else use --stage-out", ErrCannotResume)
+)
 
 // IsMissing reports whether err says that a file or object does not exist.
 func IsMissing(err error) bool {

@@ -53,14 +53,36 @@ func (s *Server) startBindFS() {
 }
 
 // startSSHFS connects each client to OpenSSH's SFTP server, which runs as the user. It leaves out only the encryption.
-func (s *Server) startSSHFS(dirCache string) {
+func (s *Server) startSSHFS(options string) {
 	if s.Direct == "" {
 		s.Direct = s.makeDir("files")
 	}
 	s.run(fmt.Sprintf(`server=$(ls /usr/lib/openssh/sftp-server)
 		printf '#!/bin/sh\nexec setpriv --reuid %d --regid %[1]d --clear-groups %%s\n' $server >ssh
 		chmod +x ssh`, sandbox.UserID))
-	s.mountClients("sshfs -f -o allow_other,ssh_command=$PWD/ssh,dir_cache=" + dirCache + " server:" + s.Direct)
+	s.mountClients("sshfs -f -o allow_other,ssh_command=$PWD/ssh," + options + " server:" + s.Direct)
+}
+
+// containsSymlinks reports whether sshfs is new enough to hide the targets of some symbolic links by default.
+func (s *Server) containsSymlinks() bool {
+	return s.newShell("sshfs -h 2>&1 | grep -q no_contain_symlinks").Run() == nil
+}
+
+// startSSHFSAsAdvised uses the options that a job asks for when it refuses sshfs.
+func (s *Server) startSSHFSAsAdvised() {
+	options := "dir_cache=no"
+	if s.containsSymlinks() {
+		options += ",no_contain_symlinks"
+	}
+	s.startSSHFS(options)
+}
+
+func (s *Server) startContainedSSHFS() {
+	s.run("command -v sshfs")
+	if !s.containsSymlinks() {
+		s.t.Skip("needs an sshfs with the option contain_symlinks")
+	}
+	s.startSSHFS("dir_cache=no")
 }
 
 // startMooseFS uses a network namespace, because MooseFS refuses loopback addresses.

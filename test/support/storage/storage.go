@@ -46,10 +46,11 @@ var kinds = []Kind{
 	{Name: "ext4", start: (*Server).startExt4},
 	{Name: "moosefs", start: (*Server).startMooseFS, Limits: unsignedSeconds},
 	{Name: "minio-versioned", start: (*Server).startVersionedMinIO, IsS3: true},
-	{Name: "sshfs", start: func(s *Server) { s.startSSHFS("no") }, Limits: sshfsLimits, IsLayer: true},
+	{Name: "sshfs", start: (*Server).startSSHFSAsAdvised, Limits: sshfsLimits, IsLayer: true},
 	{Name: "bindfs", start: (*Server).startBindFS, IsLayer: true},
 	{Name: "seaweedfs", start: (*Server).startSeaweedFS, IsS3: true, LosesMarkers: true},
-	{Name: "sshfs-cached", start: func(s *Server) { s.startSSHFS("yes") }, Refusal: "dir_cache=no"},
+	{Name: "sshfs-cached", start: func(s *Server) { s.startSSHFS("dir_cache=yes") }, Refusal: "dir_cache=no"},
+	{Name: "sshfs-contained", start: (*Server).startContainedSSHFS, Refusal: "no_contain_symlinks"},
 	{Name: "rclone", start: (*Server).startRclone, IsS3: true, Refusal: "use a server that supports this"},
 	{Name: "nfs", start: (*Server).startNFS},
 }

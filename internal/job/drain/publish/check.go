@@ -30,7 +30,7 @@ func (d *Dest) CheckStorage(ctx context.Context) (store.Limits, error) {
 	}
 
 	limits, err := tr.check(ctx, d.StagingDir())
-	if errors.Is(err, store.ErrStaleCache) && !d.lockFile.job.isDrain() {
+	if errors.Is(err, store.ErrCannotResume) && !d.lockFile.job.isDrain() {
 		err = nil // no job resumes from a stage-out
 	}
 	return limits, err
@@ -44,7 +44,7 @@ func (tr *tree) check(ctx context.Context, dir string) (store.Limits, error) {
 	}
 
 	limits, err := run(ctx, dir)
-	if err == nil || errors.Is(err, store.ErrStaleCache) {
+	if err == nil || errors.Is(err, store.ErrCannotResume) {
 		tr.limits = limits
 		tr.isChecked = true
 	}

@@ -266,7 +266,7 @@ func (e *Engine) completeCheck(ctx context.Context, o *output) {
 	}
 
 	limits, err := o.dest.CheckStorage(ctx)
-	if errors.Is(err, store.ErrStaleCache) {
+	if errors.Is(err, store.ErrCannotResume) {
 		// A refusal would now cost the job its results.
 		e.options.Warn(o.quotePath(".") + ": " + err.Error())
 	} else if err != nil {

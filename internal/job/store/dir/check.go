@@ -44,6 +44,8 @@ func (t *Tree) Check(_ context.Context, dir string) (limits store.Limits, _ erro
 		name := fmt.Sprint(prefix, i)
 		running.Go(func() { found[i], errs[i] = check(name) })
 	}
+	var hidesLinks bool
+	running.Go(func() { hidesLinks = hidesLinkTargets(prefix + "-outside") })
 	running.Wait()
 
 	// This check runs alone. sshfs does not cache attributes that it has fetched during a write to any file, so
@@ -53,7 +55,14 @@ func (t *Tree) Check(_ context.Context, dir string) (limits store.Limits, _ erro
 	for _, l := range found {
 		limits |= l
 	}
-	return limits, cmp.Or(append(errs, linkErr)...)
+	err = cmp.Or(append(errs, linkErr)...)
+
+	// sshfs has both obstacles to a drain by default, and the user should have to mount it again only once. Any other
+	// error must stay alone, since a stage-out ignores one that includes store.ErrCannotResume.
+	if hidesLinks && (err == nil || errors.Is(err, store.ErrCannotResume)) {
+		err = errors.Join(err, store.ErrHiddenLinks)
+	}
+	return limits, err
 }
 
 // describeLack explains the failure of something that publishing cannot do without. It returns nil for a nil error.
@@ -176,6 +185,16 @@ func checkSymlinks(name string) (store.Limits, error) {
 		return store.NoSymlinkMtimes, nil
 	}
 	return 0, nil
+}
+
+// hidesLinkTargets reports whether the file system refuses to read a symbolic link that leads out of it. sshfs does so
+// by default since its fix for CVE-2026-47187. Other failures are left to checkSymlinks.
+func hidesLinkTargets(name string) bool {
+	if os.Symlink("/missing/../missing", name) != nil {
+		return false
+	}
+	_, err := os.Readlink(name)
+	return store.IsDenied(err)
 }
 
 func checkFIFOs(name string) (store.Limits, error) {
