@@ -195,6 +195,40 @@ func TestReplacementCountsWhileTheJobIsEnding(t *testing.T) {
 	}
 }
 
+// An instance that missed a failure would exit with 75, unlike the others. With that outcome, it misses nothing.
+func TestFailureWaitsForSilentInstance(t *testing.T) {
+	for code, want := range map[int]time.Duration{7: time.Minute, process.ExitInterrupted: 0} {
+		synctest.Test(t, func(t *testing.T) {
+			m, status := newServerWithInstance(t, time.Hour)
+			m.participants.seats[0].orders.Run = &RunOrder{}
+			start := time.Now()
+			time.AfterFunc(time.Minute, func() { _, _ = m.receive(t.Context(), status) })
+
+			m.confirmOutcome(t.Context(), code, errors.New("failed"))
+			if waited := time.Since(start).Round(time.Second); waited != want {
+				t.Errorf("status %d: waited for %v, want %v", code, waited, want)
+			}
+		})
+	}
+}
+
+// newServerWithInstance returns a server without a network, and the status with which rank 1 has arrived a moment ago.
+func newServerWithInstance(t *testing.T, outage time.Duration) (*Server, instanceStatus) {
+	m := &Server{
+		config: &Config{Outage: outage}, log: log.New(io.Discard, "", 0),
+		participants: newParticipantList(newStatus(0, 3)), changed: make(chan struct{}),
+	}
+	m.ending, m.cancel = context.WithCancelCause(t.Context())
+	status := newStatus(1, 3)
+	_, err := m.participants.admit(status.Arrival, time.Now())
+	treetest.Must(t, err)
+	_, err = m.receive(t.Context(), status)
+	treetest.Must(t, err)
+
+	time.Sleep(time.Millisecond)
+	return m, status
+}
+
 func TestOutcomeIsInterruptedOnlyIfAnInstanceIsSilent(t *testing.T) {
 	const outage = 10 * time.Minute
 	const never = time.Hour
@@ -217,18 +251,7 @@ func TestOutcomeIsInterruptedOnlyIfAnInstanceIsSilent(t *testing.T) {
 		{"success, silent and signaled later", nil, never, never, time.Minute, again, time.Minute},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			m := &Server{
-				config: &Config{Outage: outage}, log: log.New(io.Discard, "", 0),
-				participants: newParticipantList(newStatus(0, 3)), changed: make(chan struct{}),
-			}
-			m.ending, m.cancel = context.WithCancelCause(t.Context())
-			status := newStatus(1, 3)
-			_, err := m.participants.admit(status.Arrival, time.Now())
-			treetest.Must(t, err)
-			_, err = m.receive(t.Context(), status)
-			treetest.Must(t, err)
-
-			time.Sleep(time.Millisecond)
+			m, status := newServerWithInstance(t, outage)
 			start := time.Now()
 			time.AfterFunc(tt.answersAt, func() { _, _ = m.receive(t.Context(), status) })
 			replacement := status

@@ -374,9 +374,9 @@ func (m *Server) confirmOutcome(ctx context.Context, code int, err error) {
 	case !hasRun && err != nil:
 		m.loseSilent(ctx, func() time.Duration { return control.LostAfter })
 
-	// An instance that has been told of a success exits for good. If the scheduler then replaced a silent one, its
-	// replacement would have no job to join, and would fail. So none is told until all have answered.
-	case hasRun && err == nil && code == 0:
+	// An instance that misses the outcome asks for another run. With any other outcome, the others exit for good, so
+	// neither that instance nor its replacement would have a job to join. So none is told until all have answered.
+	case hasRun && code != process.ExitInterrupted:
 		m.loseSilent(context.WithoutCancel(ctx), func() time.Duration {
 			// The instances cannot exit during this wait, so it must end before a scheduler's SIGKILL.
 			if ctx.Err() != nil || m.HasSignaledInstance() {
@@ -487,7 +487,8 @@ func (m *Server) dismiss(ctx context.Context, result outcome) {
 		}
 	}
 
-	// An instance that misses the outcome fails. So only a success is worth waiting for the end of an outage.
+	// An outage can still begin after confirmOutcome. An instance that misses the outcome fails, so only a success is
+	// worth waiting for its end.
 	if !m.await(context.Background(), control.PingTimeout, m.participants.haveAllLeft) && result.Code == 0 {
 		m.await(ctx, m.config.Outage, m.participants.haveAllLeft)
 	}
