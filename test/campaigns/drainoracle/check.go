@@ -68,6 +68,8 @@ type evidence struct {
 	lossyFrom   int64 // the time of the first fault by which a mount may lose changes, or 0
 	adoptedFrom int64 // the start of the first later job that was killed before its programs ran, or 0
 
+	outages []outage
+
 	// How long before or after its call the file system may stamp an mtime.
 	early, late time.Duration
 }
@@ -223,7 +225,7 @@ func (c *comparison) diffAttributes(s state, names map[string]ino) (diffs []stri
 		if got.Mode != want.mode {
 			diffs = append(diffs, describe(name, i, "has mode %#o, want %#o", got.Mode, want.mode))
 		}
-		if !c.allowsMtime(want, got.Mtime) {
+		if !c.allowsMtime(want, got.Mtime) && !c.job.isLateFlush(i, got.Mtime) {
 			diffs = append(diffs, describe(name, i, "has mtime %s, want %v", formatTime(got.Mtime), want.mtime))
 		}
 	}
@@ -250,6 +252,36 @@ func (c *comparison) allowsMtime(want inode, got int64) bool {
 		return got == round(want.mtime.begin)
 	}
 	return got >= round(want.mtime.begin-int64(c.job.early)) && got-int64(c.job.late) <= want.mtime.end
+}
+
+// outage is a time during which a host's mount was out of reach for long enough to lose its delegations.
+type outage struct {
+	host int
+	interval
+}
+
+// isLateFlush reports whether mtime is that of writes which a mount has flushed on its return from an outage. Such
+// writes get the time of the flush if another host has used the file without them, even if that host has set the
+// mtime; see "Buffered writes" in docs/contributing/consistency.md.
+func (e *evidence) isLateFlush(file ino, mtime int64) bool {
+	const maxDelay = 5 * time.Second // for the mount to reconnect
+	return slices.ContainsFunc(e.outages, func(o outage) bool {
+		hasOtherUser := false
+		buffered := map[int]bool{} // by handle
+		for _, c := range e.calls {
+			switch {
+			case c.file != file || c.begin > o.end:
+			case c.host != o.host:
+				hasOtherUser = hasOtherUser || c.end > o.begin
+			case c.Op == opWrite || c.Op == opAppend:
+				buffered[c.Handle] = true
+			case (c.Op == opClose || c.Op == opSync) && c.end < o.begin:
+				delete(buffered, c.Handle)
+			}
+		}
+		isAtReturn := mtime >= o.end-int64(e.early) && mtime <= o.end+int64(maxDelay+e.late)
+		return hasOtherUser && len(buffered) > 0 && isAtReturn
+	})
 }
 
 func describe(name string, i ino, format string, args ...any) string {

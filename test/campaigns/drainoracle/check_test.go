@@ -141,6 +141,35 @@ func TestCheckEntries(t *testing.T) {
 	}
 }
 
+// A write may have the time of its mount's return only if it was buffered, and another host has used the file.
+func TestCheckLateFlush(t *testing.T) {
+	add := func(host int, begin int64, r request) change {
+		return func(job *evidence) { job.finish(job.begin(host, r, begin), nil, begin+1) }
+	}
+	pause := func(host int) change {
+		return func(job *evidence) { job.outages = append(job.outages, outage{host, interval{50, 70}}) }
+	}
+	closed := add(0, 45, request{Op: opClose, Handle: 1})
+	touched := add(1, 60, request{Op: opSetMtime, Path: "out/d/a", Mtime: 7})
+	late := func(mtime int64) change {
+		return func(job *evidence) {
+			first(job)
+			second(job)
+			third(job)
+			touch("d/a", mtime)(job)
+		}
+	}
+
+	expect(t, "flushed late", "", pause(0), touched, late(71))
+	expect(t, "flushed in time", "", pause(0), touched, late(7))
+	expect(t, "no outage", wrongAttributes, touched, late(71))
+	expect(t, "outage of another host", wrongAttributes, pause(2), touched, late(71))
+	expect(t, "no other user", wrongAttributes, pause(0), late(71))
+	expect(t, "closed before", wrongAttributes, pause(0), closed, touched, late(71))
+	expect(t, "before the return", wrongAttributes, pause(0), touched, late(69))
+	expect(t, "long after the return", wrongAttributes, pause(0), touched, late(int64(time.Minute)))
+}
+
 func TestCheckEdits(t *testing.T) {
 	expect(t, "lost", editLost, edited(6))
 	expect(t, "added", "", edited(6), put("d/x", "mine"), touch("d", 6))

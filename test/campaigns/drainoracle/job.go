@@ -547,6 +547,9 @@ func (j *job) inject(f fault) error {
 	if !f.allowsFinalState() {
 		j.evidence.lossyFrom = cmp.Or(j.evidence.lossyFrom, begin)
 	}
+	if !f.isHarmless() && (f.Action == jobfault.Pause || f.Action == jobfault.Unplug) {
+		j.evidence.outages = append(j.evidence.outages, outage{f.host, interval{begin, begin + int64(f.duration)}})
+	}
 	j.struck = j.struck || !f.isHarmless()
 	j.advances = 0
 
