@@ -381,7 +381,7 @@ func TestRunPerNodeFaults(t *testing.T) {
 	// The salvage run finds the killed job's rendezvous file, and numbers the hosts differently.
 	const ignoreTerm = `--grace 1m --stage-out out:/ -- sh -ec 'trap "" TERM; r=$BENCHFS_NODE_RANK
 		echo saved >$r; benchfs put $r /$r; echo started; sleep 600'`
-	test("kill all and salvage", ignoreTerm, func(_ *testing.T, j *perNodeJob) {
+	killAll := func(j *perNodeJob) (salvageLine string) {
 		j.Hosts[0].Signal(hosts.Coordinator, syscall.SIGTERM)
 		j.awaitOutput("To salvage", 0)
 		for _, s := range []syscall.Signal{syscall.SIGSTOP, syscall.SIGKILL} {
@@ -390,10 +390,22 @@ func TestRunPerNodeFaults(t *testing.T) {
 			}
 		}
 		salvage := regexp.MustCompile(`To salvage it:\n(.*)`).FindStringSubmatch(j.readLog(0))[1]
-		line := "fusermount3 -uz $TMPDIR/fs; " + salvage
+		return "fusermount3 -uz $TMPDIR/fs; " + salvage
+	}
+	test("kill all and salvage", ignoreTerm, func(_ *testing.T, j *perNodeJob) {
+		line := killAll(j)
 		early := j.start(0, 1, line)
 		j.awaitOutput("rank 1 is waiting for rank 0", early)
 		j.expectExit(0, "", early, j.start(1, 2, line), j.start(2, 0, line))
+		j.expectSaved(0, 1, 2)
+	})
+
+	// The salvage run completes and removes the data, so another would find nothing.
+	test("terminate a salvage run", ignoreTerm, func(_ *testing.T, j *perNodeJob) {
+		all := j.startAll("export BENCHFS_FAILPOINTS='publish.record.before=1*sleep(4s)'; " + killAll(j))
+		j.awaitOutput("stage-out to", all[0])
+		j.Hosts[1].Signal(hosts.Coordinator, syscall.SIGTERM)
+		j.expectExit(0, "", all...)
 		j.expectSaved(0, 1, 2)
 	})
 }
@@ -528,6 +540,31 @@ func TestRunPerNodeLosesNodeAtTheEnd(t *testing.T) {
 		j.expectExit(interrupted, "has been replaced", 0, 1)
 		j.expectSaved(0, 1, 2)
 		j.expectExit(0, "", next, j.start(0, 0, line), j.start(1, 1, line))
+	})
+
+	t.Run("during the cleanup of a failed job", func(t *testing.T) {
+		j := newPerNodeJobWithSpares(t, 1)
+		const failing = byDirectory + `--outage-timeout 1h --stage-out out:/ -- sh -c 'exit 7'`
+		j.startAll("export BENCHFS_FAILPOINTS='stage.disarm.before=sleep(4s)'; " + failing)
+		j.awaitOutput(": done", 0)
+		mustSucceed(t, j.Hosts[lost].PowerOff())
+		j.awaitOutput("rank2: cannot remove the job's data", 0)
+
+		next := j.start(spareHost, lost, failing)
+		j.expectExit(interrupted, "", 0, 1)
+		j.expectExit(7, "", next, j.start(0, 0, failing), j.start(1, 1, failing))
+	})
+
+	// Rank 0 waits for most agents, to keep them from staging out again. One replacement must end all of its waits.
+	t.Run("most hosts during the cleanup", func(t *testing.T) {
+		j := start(t, "stage.disarm.before=sleep(4s)")
+		j.awaitOutput(": done", 0)
+		mustSucceed(t, j.Hosts[1].PowerOff(), j.Hosts[lost].PowerOff())
+		j.awaitOutput("notify the unreachable", 0)
+
+		j.start(spareHost, lost, line)
+		j.expectExit(interrupted, "has been replaced", 0)
+		j.expectSaved(0, 1, 2)
 	})
 }
 

@@ -39,7 +39,8 @@
 //
 //   - A job succeeds only if every mount has confirmed its final commit, and every result that the job has closed is
 //     at its destination.
-//   - A job whose command was told to stop, or that has lost a node, does not succeed (lifecycle.go).
+//   - A job whose command was told to stop, or that has lost a node before the end of its stage-out, does not succeed
+//     (lifecycle.go). With instances, that holds until they have the job's status.
 //   - However the command ends, the last round runs. From the moment at which the job fails or is terminated, rounds
 //     keep what they replace. No state from after the death or removal of a mount is published.
 //   - From the start of the command until the coordinator says otherwise, an agent does not remove data that is to be
@@ -48,7 +49,7 @@
 //     is closed, so they do not outlive the agent.
 //   - A job's processes never write to the directory underneath the mount, where their output would be lost unnoticed.
 //     A dead mount stays in place until they have been killed.
-//   - An agent serves one coordinator at a time, and a replacement needs a majority of the agents.
+//   - An agent serves one coordinator at a time, and a new coordinator needs a majority of the agents.
 //   - A request that is retried is idempotent, also if it reaches the successor of the agent that first received it.
 //
 // # Outline of a job

@@ -92,7 +92,14 @@ func (e *execution) run(signals <-chan os.Signal) (status int, _ error) {
 	err := errors.Join(commandErr, finishErr)
 	happened.failed = err != nil
 	happened.evicted = j.instances != nil && j.instances.HasSignaledInstance()
-	e.update(func(l *lifecycle) { status = l.end(happened) })
+	var rule rendezvous.StatusRule
+	e.update(func(l *lifecycle) {
+		rule = l.newStatusRule(happened)
+		status = l.end(happened)
+	})
+	if j.instances != nil {
+		j.instances.SetStatusRule(rule)
+	}
 
 	// Otherwise a user would see a failure without any error.
 	if status == process.ExitInterrupted && record.ExitCode != status {
@@ -203,7 +210,7 @@ func (e *execution) finish(ctx, waiting context.Context, s *finalizer, record jo
 	// Leftover processes must be dead before the unmount, or they would write to the directory underneath.
 	e.leftovers.Kill()
 	if len(j.StageOut) > 0 && !salvageable {
-		g.preventTakeover(ctx, j.Outage)
+		g.preventTakeover(ctx, j.Outage, j.isInstanceGone)
 	}
 
 	// The hints need the cluster, but are printed last, where the user will look.

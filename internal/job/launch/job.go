@@ -495,6 +495,9 @@ func (j *Job) writeReport(ctx context.Context, o *outputs, record jobreport.Job)
 // HasInstances reports whether the job was started on several nodes, and must be run with [Job.RunInstance].
 func (j *Job) HasInstances() bool { return j.Rank != nil && j.Rank.Count > 1 }
 
+// isInstanceGone is [rendezvous.Server.IsGone], and false for a job without instances.
+func (j *Job) isInstanceGone(rank int) bool { return j.instances != nil && j.instances.IsGone(rank) }
+
 // RunInstance is like [Job.Run] for one of several instances, as j.Rank says. Of j.Allocation it uses only the
 // interface. Rank 0 coordinates the job, and all run the command. It passes errors to report, and returns the exit
 // status of the whole job.

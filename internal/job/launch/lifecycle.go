@@ -138,6 +138,19 @@ func (l *lifecycle) asksForRestart(i incidents) bool {
 	return trial.end(i) == process.ExitInterrupted
 }
 
+// newStatusRule returns a function that gives the status of a job which ends now, if its instances turn out to have had
+// further incidents. Later changes to l do not affect it.
+func (l *lifecycle) newStatusRule(known incidents) func(hasLostInstance, hasSignaledInstance bool) int {
+	snapshot := *l
+	return func(hasLostInstance, hasSignaledInstance bool) int {
+		i := known
+		i.lostNode = i.lostNode || hasLostInstance
+		i.evicted = i.evicted || hasSignaledInstance
+		trial := snapshot
+		return trial.end(i)
+	}
+}
+
 // end returns the job's exit status.
 func (l *lifecycle) end(i incidents) int {
 	if l.phase == starting {

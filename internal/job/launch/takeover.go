@@ -84,17 +84,18 @@ func placeProbes(specs []stage.Spec, stagingDirs []string) (probes map[int]store
 
 // preventTakeover disarms at least half of the agents, and waits up to timeout for that. If the coordinator left while
 // it is cut off from most of them, they would later stage out again without its node's data, and report results as lost
-// that have arrived.
-func (g *group) preventTakeover(ctx context.Context, timeout time.Duration) {
+// that have arrived. isGone reports whether the instance of a rank is gone.
+func (g *group) preventTakeover(ctx context.Context, timeout time.Duration, isGone func(rank int) bool) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
 	var disarmed atomic.Int64
 	var calls sync.WaitGroup
 	defer calls.Wait()
-	for _, n := range g.nodes {
+	for rank, n := range g.nodes {
 		calls.Go(func() {
-			if awaitDisarmed(ctx, n) && 2*int(disarmed.Add(1)) >= len(g.nodes) {
+			isDisarmed := awaitDisarmed(ctx, n, func() bool { return isGone(rank) })
+			if isDisarmed && 2*int(disarmed.Add(1)) >= len(g.nodes) {
 				cancel()
 			}
 		})
@@ -105,13 +106,19 @@ func (g *group) preventTakeover(ctx context.Context, timeout time.Duration) {
 }
 
 // awaitDisarmed disarms n's agent. It reports whether that has responded, or is gone, before ctx ends.
-func awaitDisarmed(ctx context.Context, n *node) bool {
+func awaitDisarmed(ctx context.Context, n *node, isInstanceGone func() bool) bool {
 	for {
 		// Lost nodes are tried too, since one that refuses the connection has no agent to wait for.
 		callCtx, cancel := context.WithTimeout(ctx, control.PingTimeout)
 		_, err := control.MethodArm.Post(callCtx, n.peer(), nil)
 		cancel()
 		if err == nil || errors.As(err, new(control.RefusedError)) || errors.Is(err, syscall.ECONNREFUSED) {
+			return true
+		}
+
+		// The scheduler has given up a silent node that it has replaced, and the replacement is waiting for this job to
+		// end. That is checked only after an attempt, because an agent may outlive its instance.
+		if isInstanceGone() {
 			return true
 		}
 		if !backoff.Sleep(ctx, timing.PollInterval) {

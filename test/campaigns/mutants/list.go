@@ -12,6 +12,11 @@ var mutants = []mutant{
 		"./internal/job/launch", "TestSilentNodeKeepsItsWriters",
 	},
 	{
+		"an instance's early answer counts for all of the wait for another", "internal/job/launch/rendezvous/server.go",
+		" && time.Since(s.heard) <= control.LostAfter", "",
+		"./internal/job/launch/rendezvous", "TestOutcomeUnderRandomOutages",
+	},
+	{
 		"a failed writeback of mapped pages is not recorded", "internal/mount/fusefs/write.go",
 		"f.cfg.Volume.RecordLostPages(ctx, h.Ino(), err)", "",
 		"./test/e2e", "TestLostChangesFailTheJob",

@@ -597,7 +597,7 @@ func closeInherited() {
 	}
 }
 
-// followCoordinators returns when the coordinator is gone, and so are the successors that take over from it.
+// followCoordinators returns when the coordinator is gone, and so are any that take over from it.
 func (a *agent) followCoordinators(ctx, orphaned context.Context) {
 	first := a.getState().Coordinator.ID
 	untilOrphaned, cancel := context.WithCancel(ctx)
@@ -609,9 +609,9 @@ func (a *agent) followCoordinators(ctx, orphaned context.Context) {
 		// pending, and lead back here.
 		a.coordinator.AwaitLoss(untilOrphaned, a.plan.Outage)
 
-		// orphaned does not say that a successor is gone too. But the scheduler's next run may be waiting for this
-		// node, and nothing would tell us if the successor's host vanished as well. So it gets only the time after
-		// which it would itself continue without this node.
+		// orphaned does not say that a new coordinator is gone too. But the scheduler's next run may be waiting for
+		// this node, and nothing would tell us if the new one's host vanished as well. So it may be silent only for
+		// LostAfter, the time after which it would likewise continue without this node.
 		if orphaned.Err() != nil && a.getState().Coordinator.ID != first {
 			a.coordinator.AwaitLoss(ctx, min(a.plan.Outage, control.LostAfter))
 		}

@@ -171,7 +171,7 @@ func (w *Watch) takePing() bool {
 
 // AwaitLoss returns when the coordinator has ended or been silent for timeout, or when ctx is canceled.
 func (w *Watch) AwaitLoss(ctx context.Context, timeout time.Duration) {
-	// Once the coordinator counts as lost, admit must accept the ping of a replacement, which may be this agent.
+	// Once the coordinator counts as lost, admit must accept the ping of a new one, which may be this agent.
 	defer w.setVacant(true)
 
 	// reached is the last liveness port that has accepted a connection. filtered is the last that has refused one

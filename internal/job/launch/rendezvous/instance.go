@@ -43,7 +43,7 @@ type Config struct {
 	// RunCommand is [process.RunCommand] for the command, with these variables added to its environment.
 	RunCommand func(variables []string, signals <-chan os.Signal, onStop func()) (process.Result, error)
 	// Coordinate runs the job on rank 0, whose node has that name, and returns the job's exit code and error. ctx ends
-	// if the start is to be given up.
+	// if the start is to be given up. After a successful start, it must call [Server.SetStatusRule].
 	Coordinate func(ctx context.Context, m *Server, node string) (int, error)
 }
 
@@ -127,12 +127,13 @@ func (c *Config) lead(ctx context.Context, r *rendezvous, a *participant, report
 	defer cancel()
 	context.AfterFunc(m.ending, cancel)
 	code, err := c.Coordinate(starting, m, node)
-	m.confirmOutcome(ctx, code, err)
+	m.confirmOutcome(ctx)
 
 	// A signal cancels the start at once, and this instance's own report of it may still be on its way.
 	m.update(func() {
-		if s := m.participants.seats[0]; ctx.Err() != nil && s.orders.Run == nil {
-			m.participants.end(terminationError{fmt.Errorf("%s was told to terminate", s.status.Arrival)})
+		if ctx.Err() != nil && m.rule == nil {
+			rank0 := m.participants.seats[0].status.Arrival
+			m.participants.end(terminationError{fmt.Errorf("%s was told to terminate", rank0)})
 		}
 	})
 	code, err = m.conclude(code, err)

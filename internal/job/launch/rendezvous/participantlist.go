@@ -260,6 +260,10 @@ func (r *participantList) haveCommandsEnded() bool {
 	return !slices.ContainsFunc(r.seats, (*seat).isRunning)
 }
 
+func (r *participantList) hasSignaledInstance() bool {
+	return slices.ContainsFunc(r.seats, func(s *seat) bool { return s != nil && s.status.Terminated })
+}
+
 func (r *participantList) haveAllLeft() bool { return !slices.ContainsFunc(r.seats, (*seat).isPresent) }
 
 func (r *participantList) haveAllArrived() bool { return len(r.arrived) >= len(r.seats) }

@@ -8,6 +8,7 @@ import (
 	"log"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -195,38 +196,112 @@ func TestReplacementCountsWhileTheJobIsEnding(t *testing.T) {
 	}
 }
 
-// An instance that missed a failure would exit with 75, unlike the others. With that outcome, it misses nothing.
-func TestFailureWaitsForSilentInstance(t *testing.T) {
-	for code, want := range map[int]time.Duration{7: time.Minute, process.ExitInterrupted: 0} {
-		synctest.Test(t, func(t *testing.T) {
-			m, status := newServerWithInstance(t, time.Hour)
-			m.participants.seats[0].orders.Run = &RunOrder{}
-			start := time.Now()
-			time.AfterFunc(time.Minute, func() { _, _ = m.receive(t.Context(), status) })
+// newServerWithInstances returns a server without a network, and the statuses with which ranks 1 to n have arrived a
+// moment ago.
+func newServerWithInstances(t *testing.T, n int, outage time.Duration) (*Server, []instanceStatus) {
+	m := &Server{
+		config: &Config{Outage: outage, HasCommand: true}, log: log.New(io.Discard, "", 0),
+		participants: newParticipantList(newStatus(0, n+1)), changed: make(chan struct{}),
+	}
+	m.ending, m.cancel = context.WithCancelCause(t.Context())
+	var statuses []instanceStatus
+	for rank := 1; rank <= n; rank++ {
+		status := newStatus(rank, n+1)
+		_, err := m.participants.admit(status.Arrival, time.Now())
+		treetest.Must(t, err)
+		_, err = m.receive(t.Context(), status)
+		treetest.Must(t, err)
+		statuses = append(statuses, status)
+	}
 
-			m.confirmOutcome(t.Context(), code, errors.New("failed"))
-			if waited := time.Since(start).Round(time.Second); waited != want {
-				t.Errorf("status %d: waited for %v, want %v", code, waited, want)
-			}
-		})
+	time.Sleep(time.Millisecond)
+	return m, statuses
+}
+
+// newRule returns the rule of a job that has that status unless it loses an instance.
+func newRule(code int) StatusRule {
+	return func(hasLostInstance, _ bool) int {
+		if hasLostInstance {
+			return process.ExitInterrupted
+		}
+		return code
 	}
 }
 
-// newServerWithInstance returns a server without a network, and the status with which rank 1 has arrived a moment ago.
-func newServerWithInstance(t *testing.T, outage time.Duration) (*Server, instanceStatus) {
-	m := &Server{
-		config: &Config{Outage: outage}, log: log.New(io.Discard, "", 0),
-		participants: newParticipantList(newStatus(0, 3)), changed: make(chan struct{}),
-	}
-	m.ending, m.cancel = context.WithCancelCause(t.Context())
-	status := newStatus(1, 3)
-	_, err := m.participants.admit(status.Arrival, time.Now())
-	treetest.Must(t, err)
-	_, err = m.receive(t.Context(), status)
-	treetest.Must(t, err)
+// An outageSchedule says when an instance is unreachable, and when the scheduler starts its replacement. The times
+// count from the end of the job's work.
+type outageSchedule struct{ from, until, replacedAt time.Duration }
 
-	time.Sleep(time.Millisecond)
-	return m, status
+// play sends the requests of the instance and its replacement, once a second, until ctx ends.
+func (s outageSchedule) play(ctx context.Context, m *Server, status instanceStatus) {
+	replacement := status
+	replacement.Arrival.ID += " replacement"
+	for now := time.Duration(0); ctx.Err() == nil; now += control.PingInterval {
+		if now < s.from || now >= s.until {
+			_, _ = m.receive(ctx, status)
+		}
+		if now >= s.replacedAt {
+			_, _ = m.receive(ctx, replacement)
+		}
+		time.Sleep(control.PingInterval)
+	}
+}
+
+// Instances are cut off, vanish and are replaced at random times while the job ends. The job keeps its own status only
+// if no instance has been silent for long, asks for another run only if one is gone, and never lets a replacement wait.
+func TestOutcomeUnderRandomOutages(t *testing.T) {
+	const outage = 3 * time.Minute
+	const never = time.Hour
+	const slack = 2 * control.PingInterval
+	for seed := range uint64(300) {
+		synctest.Test(t, func(t *testing.T) {
+			random := rand.New(rand.NewPCG(seed, 0))
+			drawTime := func() time.Duration { return time.Duration(random.IntN(60)) * time.Second }
+			m, statuses := newServerWithInstances(t, 1+random.IntN(4), outage)
+			own := []int{0, 7, process.ExitInterrupted}[random.IntN(3)]
+			m.SetStatusRule(newRule(own))
+
+			ctx, cancel := context.WithCancel(t.Context())
+			var players sync.WaitGroup
+			defer players.Wait()
+			defer cancel()
+			var schedules []outageSchedule
+			for _, status := range statuses {
+				s := outageSchedule{from: drawTime() * time.Duration(random.IntN(2)), until: never, replacedAt: never}
+				switch random.IntN(4) {
+				case 0: // it never returns
+				case 1:
+					s.replacedAt = s.from + drawTime()
+				default:
+					s.until = s.from + drawTime()
+				}
+				schedules = append(schedules, s)
+				players.Go(func() { s.play(ctx, m, status) })
+			}
+
+			start := time.Now()
+			m.confirmOutcome(t.Context())
+			code, _ := m.conclude(own, nil)
+			waited := time.Since(start)
+
+			limit := outage
+			hasVanished := false
+			hasLongSilence := false
+			for _, s := range schedules {
+				limit = min(limit, s.replacedAt+control.LostAfter)
+				hasVanished = hasVanished || s.until == never
+				isUnheard := s.from == 0 || waited > s.from+control.LostAfter
+				hasLongSilence = hasLongSilence || isUnheard && waited < s.until
+			}
+			if own == process.ExitInterrupted {
+				limit = 0
+			}
+			isRight := code == process.ExitInterrupted && (own == code || hasVanished) || code == own && !hasLongSilence
+			if !isRight || waited > limit+slack {
+				t.Errorf("seed %d: status %d became %d after %v; outages: %+v", seed, own, code, waited, schedules)
+			}
+		})
+	}
 }
 
 func TestOutcomeIsInterruptedOnlyIfAnInstanceIsSilent(t *testing.T) {
@@ -251,7 +326,8 @@ func TestOutcomeIsInterruptedOnlyIfAnInstanceIsSilent(t *testing.T) {
 		{"success, silent and signaled later", nil, never, never, time.Minute, again, time.Minute},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			m, status := newServerWithInstance(t, outage)
+			m, statuses := newServerWithInstances(t, 1, outage)
+			status := statuses[0]
 			start := time.Now()
 			time.AfterFunc(tt.answersAt, func() { _, _ = m.receive(t.Context(), status) })
 			replacement := status
@@ -261,12 +337,12 @@ func TestOutcomeIsInterruptedOnlyIfAnInstanceIsSilent(t *testing.T) {
 			}
 
 			if tt.err == nil {
-				m.participants.seats[0].orders.Run = &RunOrder{}
+				m.SetStatusRule(newRule(0))
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), tt.signalAt)
 			defer cancel()
 
-			m.confirmOutcome(ctx, 0, tt.err)
+			m.confirmOutcome(ctx)
 			code, err := m.conclude(0, tt.err)
 			if waited := time.Since(start); code != tt.want || waited > tt.wantWait+time.Second {
 				t.Errorf("%s: got %d, %v after %v; want %d within %v", tt.name, code, err, waited, tt.want, tt.wantWait)

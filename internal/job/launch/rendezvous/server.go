@@ -44,7 +44,8 @@ type Server struct {
 	mu           sync.Mutex
 	participants participantList
 	watches      map[*seat]*control.Watch
-	ownIP        string // as the others reach it
+	ownIP        string     // as the others reach it
+	rule         StatusRule // nil until the job's work has ended, and so also after a failed start
 	outcome      *outcome
 	changed      chan struct{} // closed and replaced by update
 }
@@ -364,31 +365,48 @@ func (m *Server) IsGone(rank int) bool {
 	return m.holds(func() bool { return m.participants.seats[rank].gone })
 }
 
-// confirmOutcome follows the coordinator's end, with its exit code and error. Some results are right only if no host
-// has vanished unnoticed. For those, each instance must show that it is still there, or counts as lost. ctx ends with
-// a termination signal.
-func (m *Server) confirmOutcome(ctx context.Context, code int, err error) {
-	hasRun := m.holds(func() bool { return m.participants.seats[0].orders.Run != nil })
+// A StatusRule returns the exit status of a job whose work has ended, given what has happened to its instances at any
+// time: whether one was lost, and whether one has received a termination signal. It is called under the server's lock,
+// and so must not block or call the server.
+type StatusRule func(hasLostInstance, hasSignaledInstance bool) int
+
+// SetStatusRule says how the job's exit status follows from the fate of its instances. The coordinator cannot simply
+// return that status, because an instance can be lost or signaled until rank 0 announces the outcome. If it sets no
+// rule, its start has failed.
+func (m *Server) SetStatusRule(rule StatusRule) { m.update(func() { m.rule = rule }) }
+
+// decideLocked returns the status that the job's rule gives now.
+func (m *Server) decideLocked() int {
+	return m.rule(m.participants.hasLostInstance, m.participants.hasSignaledInstance())
+}
+
+// confirmOutcome follows the coordinator's end. Some results are right only if no host has vanished unnoticed. For
+// those, each instance must show that it is still there, or counts as lost. ctx ends with a termination signal.
+func (m *Server) confirmOutcome(ctx context.Context) {
 	switch {
 	// A start that waits in vain for a vanished host fails like one that is misconfigured, but is worth running again.
-	case !hasRun && err != nil:
+	case m.holds(func() bool { return m.rule == nil }):
 		m.loseSilent(ctx, func() time.Duration { return control.LostAfter })
+
+	// A salvage run without a command is never repeated for a lost instance, since it may have removed the data.
+	case !m.config.HasCommand:
 
 	// An instance that misses the outcome asks for another run. With any other outcome, the others exit for good, so
 	// neither that instance nor its replacement would have a job to join. So none is told until all have answered.
-	case hasRun && code != process.ExitInterrupted:
+	default:
 		m.loseSilent(context.WithoutCancel(ctx), func() time.Duration {
 			// The instances cannot exit during this wait, so it must end before a scheduler's SIGKILL.
 			if ctx.Err() != nil || m.HasSignaledInstance() {
 				return min(m.config.Outage, control.LostAfter)
 			}
-			return m.config.Outage // the arrival of a replacement ends the wait sooner
+			return m.config.Outage
 		})
 	}
 }
 
-// loseSilent waits until each instance has sent another request, or is gone. Once it has waited for as long as
-// getPatience returns by then, it counts the others as lost. It gives up without that if ctx ends.
+// loseSilent waits until all instances answer or are gone, or until the job has the status for another run in any case,
+// as after the arrival of a replacement. Once it has waited for as long as getPatience returns by then, it counts the
+// silent instances as lost. It gives up without that if ctx ends.
 func (m *Server) loseSilent(ctx context.Context, getPatience func() time.Duration) {
 	r := &m.participants
 
@@ -397,18 +415,19 @@ func (m *Server) loseSilent(ctx context.Context, getPatience func() time.Duratio
 	since := time.Now()
 	m.order(func(*orders) {})
 	var silent []*seat
-	haveAllResponded := func() bool {
+	isSettled := func() bool {
+		// An answer also expires, or a host could vanish unnoticed while this waits for another.
 		silent = slices.DeleteFunc(slices.Clone(r.seats[1:]), func(s *seat) bool {
-			return !s.isPresent() || !s.heard.Before(since)
+			return !s.isPresent() || !s.heard.Before(since) && time.Since(s.heard) <= control.LostAfter
 		})
-		return len(silent) == 0
+		return len(silent) == 0 || m.rule != nil && m.decideLocked() == process.ExitInterrupted
 	}
 
 	// A request without news wakes no waiter, so this has to poll. Most waits take one round trip. The time is added up
 	// per pause, so that a suspension of this process does not count against the others.
 	pauses := backoff.Exponential{Min: time.Millisecond, Max: timing.PollInterval}
 	isAnnounced := false
-	for waited := time.Duration(0); waited < getPatience() && !m.holds(haveAllResponded); {
+	for waited := time.Duration(0); waited < getPatience() && !m.holds(isSettled); {
 		if !isAnnounced && waited > control.PingTimeout {
 			isAnnounced = true
 			instances := english.Plural(len(silent), "instance", "")
@@ -422,7 +441,7 @@ func (m *Server) loseSilent(ctx context.Context, getPatience func() time.Duratio
 	}
 
 	m.update(func() {
-		if !haveAllResponded() {
+		if !isSettled() {
 			for _, s := range silent {
 				r.lose(s, "does not answer")
 			}
@@ -432,11 +451,7 @@ func (m *Server) loseSilent(ctx context.Context, getPatience func() time.Duratio
 
 // HasSignaledInstance reports whether an instance has received a termination signal, even if the job was ending by
 // then.
-func (m *Server) HasSignaledInstance() bool {
-	return m.holds(func() bool {
-		return slices.ContainsFunc(m.participants.seats, func(s *seat) bool { return s != nil && s.status.Terminated })
-	})
-}
+func (m *Server) HasSignaledInstance() bool { return m.holds(m.participants.hasSignaledInstance) }
 
 // ListLeftovers describes the descendants that the commands have left.
 func (m *Server) ListLeftovers() (names []string) {
@@ -458,14 +473,15 @@ func (m *Server) conclude(code int, err error) (int, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	r := &m.participants
-	hasRun := r.seats[0].orders.Run != nil
-	if r.cause != nil && !hasRun && errors.Is(err, context.Canceled) {
-		err = r.cause
+	if m.rule != nil {
+		return m.decideLocked(), r.addFaults(err)
 	}
 
-	// The coordinator has not seen why its start was canceled, nor an instance that was lost during its cleanup.
-	isEvicted := !hasRun && errors.As(r.cause, new(terminationError))
-	if code == 0 && (isEvicted || r.hasLostInstance) {
+	// The start has failed, and the coordinator has not seen why it was canceled.
+	if r.cause != nil && errors.Is(err, context.Canceled) {
+		err = r.cause
+	}
+	if code == 0 && (r.hasLostInstance || errors.As(r.cause, new(terminationError))) {
 		code = process.ExitInterrupted
 	}
 	return cmp.Or(code, r.code), r.addFaults(err)

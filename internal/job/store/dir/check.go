@@ -188,7 +188,7 @@ func checkSymlinks(name string) (store.Limits, error) {
 }
 
 // hidesLinkTargets reports whether the file system refuses to read a symbolic link that leads out of it. sshfs does so
-// by default since its fix for CVE-2026-47187. Other failures are left to checkSymlinks.
+// by default since its fix for CVE-2026-47187. It ignores other failures, which do not show that policy.
 func hidesLinkTargets(name string) bool {
 	if os.Symlink("/missing/../missing", name) != nil {
 		return false
