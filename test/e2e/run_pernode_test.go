@@ -408,6 +408,19 @@ func TestRunPerNodeFaults(t *testing.T) {
 		j.expectExit(0, "", all...)
 		j.expectSaved(0, 1, 2)
 	})
+
+	// The salvage run says whom it waits for. It fails, since it could not remove all data, but is not to be repeated.
+	test("lose a host at the end of a salvage run", ignoreTerm, func(t *testing.T, j *perNodeJob) {
+		all := j.startAll("export BENCHFS_FAILPOINTS='stage.disarm.before=sleep(4s)'; " + killAll(j))
+		j.awaitOutput(": done", all[0])
+		mustSucceed(t, j.Hosts[2].PowerOff())
+		j.awaitOutput("for 1 instance to answer", all[0])
+
+		j.Hosts[0].Signal(hosts.Coordinator, syscall.SIGTERM)
+		j.expectExit(1, "rank 2 on h3 does not answer", all[0], all[1])
+		j.expectSaved(0, 1, 2)
+		mustSucceed(t, j.Hosts[2].Reset())
+	})
 }
 
 // A host vanishes, and the scheduler starts its rank again. The others end long before the outage timeout, and their
@@ -459,6 +472,30 @@ func TestRunPerNodeReplacedInstanceReturns(t *testing.T) {
 
 	mustSucceed(t, hosts.WriteFile(j.Home+"/end", ""))
 	j.expectExit(0, "", next...)
+	j.expectSaved(0, 1, 2)
+}
+
+// Rank 0 is suspended during its stage-out, and wakes up after the next run. A further run of its own would take the
+// destination from newer results, and remove the data that it has just kept.
+func TestRunPerNodeOldRank0LosesItsStageOut(t *testing.T) {
+	tier.Require(t, tier.Long)
+	const spareHost = 3
+	j := newPerNodeJobWithSpares(t, 1)
+
+	const line = byDirectory + `--max-restarts 1 --stage-out out:/ -- sh -c 'echo saved >$BENCHFS_MOUNT/$NODE_RANK'`
+	j.start(0, 0, "export BENCHFS_FAILPOINTS='publish.record.before=1*sleep(8s)'; "+line)
+	next := []int{j.start(1, 1, line), j.start(2, 2, line)}
+	j.awaitOutput("stage-out to", 0)
+	j.Hosts[0].Signal(hosts.Any, syscall.SIGSTOP)
+	mustSucceed(t, j.Hosts[0].Unplug())
+	j.expectExit(0, "", append(next, j.start(spareHost, 0, line))...)
+
+	mustSucceed(t, j.Hosts[0].Plug())
+	j.Hosts[0].Signal(hosts.Any, syscall.SIGCONT)
+	j.expectExit(1, "no longer holds its destination", 0)
+	if strings.Contains(j.readLog(0), "starting the job again") {
+		t.Error("the old rank 0 has started over")
+	}
 	j.expectSaved(0, 1, 2)
 }
 

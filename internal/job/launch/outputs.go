@@ -173,7 +173,13 @@ func (o *outputs) finish(ctx context.Context, v *verdict) (salvageable bool, err
 	if len(missing) > 0 {
 		err = errors.Join(err, errors.New(list.shorten(missing.Error())))
 	}
-	return result.Salvageable || errors.Is(err, publish.ErrSuperseded), err
+
+	// The watcher may not have noticed this either, and the job must not then ask for another run.
+	if errors.Is(err, publish.ErrSuperseded) {
+		o.disown(err)
+		return true, err
+	}
+	return result.Salvageable, err
 }
 
 // isRestarting implements [round.FinishOptions.IsRestarting].

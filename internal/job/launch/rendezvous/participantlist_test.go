@@ -200,7 +200,7 @@ func TestReplacementCountsWhileTheJobIsEnding(t *testing.T) {
 // moment ago.
 func newServerWithInstances(t *testing.T, n int, outage time.Duration) (*Server, []instanceStatus) {
 	m := &Server{
-		config: &Config{Outage: outage, HasCommand: true}, log: log.New(io.Discard, "", 0),
+		config: &Config{Outage: outage}, log: log.New(io.Discard, "", 0),
 		participants: newParticipantList(newStatus(0, n+1)), changed: make(chan struct{}),
 	}
 	m.ending, m.cancel = context.WithCancelCause(t.Context())

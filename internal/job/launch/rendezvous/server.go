@@ -383,25 +383,21 @@ func (m *Server) decideLocked() int {
 // confirmOutcome follows the coordinator's end. Some results are right only if no host has vanished unnoticed. For
 // those, each instance must show that it is still there, or counts as lost. ctx ends with a termination signal.
 func (m *Server) confirmOutcome(ctx context.Context) {
-	switch {
 	// A start that waits in vain for a vanished host fails like one that is misconfigured, but is worth running again.
-	case m.holds(func() bool { return m.rule == nil }):
+	if m.holds(func() bool { return m.rule == nil }) {
 		m.loseSilent(ctx, func() time.Duration { return control.LostAfter })
-
-	// A salvage run without a command is never repeated for a lost instance, since it may have removed the data.
-	case !m.config.HasCommand:
+		return
+	}
 
 	// An instance that misses the outcome asks for another run. With any other outcome, the others exit for good, so
 	// neither that instance nor its replacement would have a job to join. So none is told until all have answered.
-	default:
-		m.loseSilent(context.WithoutCancel(ctx), func() time.Duration {
-			// The instances cannot exit during this wait, so it must end before a scheduler's SIGKILL.
-			if ctx.Err() != nil || m.HasSignaledInstance() {
-				return min(m.config.Outage, control.LostAfter)
-			}
-			return m.config.Outage
-		})
-	}
+	m.loseSilent(context.WithoutCancel(ctx), func() time.Duration {
+		// The instances cannot exit during this wait, so it must end before a scheduler's SIGKILL.
+		if ctx.Err() != nil || m.HasSignaledInstance() {
+			return min(m.config.Outage, control.LostAfter)
+		}
+		return m.config.Outage
+	})
 }
 
 // loseSilent waits until all instances answer or are gone, or until the job has the status for another run in any case,
