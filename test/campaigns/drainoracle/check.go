@@ -264,24 +264,50 @@ type outage struct {
 // writes get the time of the flush if another host has used the file without them, even if that host has set the
 // mtime; see "Buffered writes" in docs/contributing/consistency.md.
 func (e *evidence) isLateFlush(file ino, mtime int64) bool {
-	const maxDelay = 5 * time.Second // for the mount to reconnect
+	// This is an allowance for reconnecting and flushing on a loaded machine, and not a promise of the product.
+	const maxDelay = 5 * time.Second
+
 	return slices.ContainsFunc(e.outages, func(o outage) bool {
-		hasOtherUser := false
-		buffered := map[int]bool{} // by handle
-		for _, c := range e.calls {
-			switch {
-			case c.file != file || c.begin > o.end:
-			case c.host != o.host:
-				hasOtherUser = hasOtherUser || c.end > o.begin
-			case c.Op == opWrite || c.Op == opAppend:
-				buffered[c.Handle] = true
-			case (c.Op == opClose || c.Op == opSync) && c.end < o.begin:
-				delete(buffered, c.Handle)
-			}
-		}
 		isAtReturn := mtime >= o.end-int64(e.early) && mtime <= o.end+int64(maxDelay+e.late)
-		return hasOtherUser && len(buffered) > 0 && isAtReturn
+		return isAtReturn && e.mayHaveBuffered(file, o) && e.wasUsedDuring(file, o)
 	})
+}
+
+// mayHaveBuffered reports whether the mount of o may have had unflushed writes to the file during o.
+func (e *evidence) mayHaveBuffered(file ino, o outage) bool {
+	// A mount starts to flush a write within 1 s. The rest is an allowance for the flush itself.
+	const maxAge = 5 * time.Second
+
+	buffered := map[int]bool{} // by handle
+	for _, c := range e.calls {
+		switch {
+		case c.file != file || c.host != o.host || c.begin > o.end:
+		case (c.Op == opWrite || c.Op == opAppend) && c.end >= o.begin-int64(maxAge):
+			buffered[c.Handle] = true
+		case (c.Op == opClose || c.Op == opSync) && c.end < o.begin:
+			delete(buffered, c.Handle)
+		}
+	}
+	return len(buffered) > 0
+}
+
+// wasUsedDuring reports whether another host may have used the file without the writes of the mount of o. A call that
+// merely overlaps the end of the outage has not, because the mount has returned in time to flush them for that call.
+func (e *evidence) wasUsedDuring(file ino, o outage) bool {
+	const minWait = 3 * time.Second // before a delegation is revoked; see fault.isHarmless
+
+	for _, c := range e.calls {
+		if c.file != file || c.host == o.host || c.end <= o.begin || c.begin > o.end {
+			continue
+		}
+
+		// The drain may have asked for the delegation first, so a call that ends during the outage need not have waited.
+		waited := o.end - max(c.begin, o.begin)
+		if c.end <= o.end || waited >= int64(minWait) {
+			return true
+		}
+	}
+	return false
 }
 
 func describe(name string, i ino, format string, args ...any) string {

@@ -143,31 +143,41 @@ func TestCheckEntries(t *testing.T) {
 
 // A write may have the time of its mount's return only if it was buffered, and another host has used the file.
 func TestCheckLateFlush(t *testing.T) {
-	add := func(host int, begin int64, r request) change {
-		return func(job *evidence) { job.finish(job.begin(host, r, begin), nil, begin+1) }
+	const s = int64(time.Second)
+
+	add := func(host int, begin, end int64, r request) change {
+		return func(job *evidence) { job.finish(job.begin(host, r, begin), nil, end) }
 	}
-	pause := func(host int) change {
-		return func(job *evidence) { job.outages = append(job.outages, outage{host, interval{50, 70}}) }
+	pause := func(host int, begin int64) change {
+		return func(job *evidence) { job.outages = append(job.outages, outage{host, interval{begin, 20 * s}}) }
 	}
-	closed := add(0, 45, request{Op: opClose, Handle: 1})
-	touched := add(1, 60, request{Op: opSetMtime, Path: "out/d/a", Mtime: 7})
+	touched := func(begin, end int64) change {
+		return add(1, begin, end, request{Op: opSetMtime, Path: "out/d/a", Mtime: 7})
+	}
 	late := func(mtime int64) change {
 		return func(job *evidence) {
+			job.samples[0].interval = interval{100 * s, 101 * s}
 			first(job)
 			second(job)
 			third(job)
 			touch("d/a", mtime)(job)
 		}
 	}
+	paused := pause(0, s)
+	closed := add(0, 45, 46, request{Op: opClose, Handle: 1})
+	used := touched(2*s, 6*s)
 
-	expect(t, "flushed late", "", pause(0), touched, late(71))
-	expect(t, "flushed in time", "", pause(0), touched, late(7))
-	expect(t, "no outage", wrongAttributes, touched, late(71))
-	expect(t, "outage of another host", wrongAttributes, pause(2), touched, late(71))
-	expect(t, "no other user", wrongAttributes, pause(0), late(71))
-	expect(t, "closed before", wrongAttributes, pause(0), closed, touched, late(71))
-	expect(t, "before the return", wrongAttributes, pause(0), touched, late(69))
-	expect(t, "long after the return", wrongAttributes, pause(0), touched, late(int64(time.Minute)))
+	expect(t, "flushed late", "", paused, used, late(21*s))
+	expect(t, "flushed in time", "", paused, used, late(7))
+	expect(t, "waited until the return", "", paused, touched(16*s, 20*s+1), late(21*s))
+	expect(t, "answered by the mount", wrongAttributes, paused, touched(19*s, 20*s+1), late(21*s))
+	expect(t, "no outage", wrongAttributes, used, late(21*s))
+	expect(t, "outage of another host", wrongAttributes, pause(2, s), used, late(21*s))
+	expect(t, "no other user", wrongAttributes, paused, late(21*s))
+	expect(t, "closed before", wrongAttributes, paused, closed, used, late(21*s))
+	expect(t, "written long before", wrongAttributes, pause(0, 10*s), touched(11*s, 15*s), late(21*s))
+	expect(t, "before the return", wrongAttributes, paused, used, late(19*s))
+	expect(t, "long after the return", wrongAttributes, paused, used, late(60*s))
 }
 
 func TestCheckEdits(t *testing.T) {
