@@ -40,7 +40,7 @@
 //   - A job succeeds only if every mount has confirmed its final commit, and every result that the job has closed is
 //     at its destination.
 //   - A job whose command was told to stop, or that has lost a node before the end of its stage-out, does not succeed
-//     (lifecycle.go). With instances, that holds until they have the job's status.
+//     (lifecycle.go). With instances, that holds until rank 0 has decided the job's status.
 //   - However the command ends, the last round runs. From the moment at which the job fails or is terminated, rounds
 //     keep what they replace. No state from after the death or removal of a mount is published.
 //   - From the start of the command until the coordinator says otherwise, an agent does not remove data that is to be
