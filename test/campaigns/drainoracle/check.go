@@ -301,7 +301,7 @@ func (e *evidence) wasUsedDuring(file ino, o outage) bool {
 			continue
 		}
 
-		// The drain may have asked for the delegation first, so a call that ends during the outage need not have waited.
+		// The drain may have asked for the delegation first, so a call that ends in the outage need not have waited.
 		waited := o.end - max(c.begin, o.begin)
 		if c.end <= o.end || waited >= int64(minWait) {
 			return true
