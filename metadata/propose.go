@@ -167,8 +167,8 @@ func (p *proposer) apply(ctx context.Context, e *command.Entry) (command.Result,
 	}
 
 	// A replica of an older release would have to stop at a command that it does not know.
-	if err := p.replica.Map().RequireFeature(e.Cmd.Kind().Feature()); err != nil {
-		return command.Result{}, wire.Failf(syscall.EOPNOTSUPP, "%v", err)
+	if err := wire.RequireFeature(p.replica.Map(), e.Cmd.Kind().Feature()); err != nil {
+		return command.Result{}, err
 	}
 
 	// A dump must not be loaded while commands change the state from which it takes the cluster map.

@@ -33,8 +33,8 @@ func (p *proposer) Replace(ctx context.Context, next *state.State, holders *stat
 	}
 
 	// The dump may hold state that nodes of an older release do not understand.
-	if err := current.State.Map().RequireFeature(next.Map().FeatureVersion); err != nil {
-		return wire.Failf(syscall.EOPNOTSUPP, "%v", err)
+	if err := wire.RequireFeature(current.State.Map(), next.Map().FeatureVersion); err != nil {
+		return err
 	}
 
 	// Restore fails while a configuration change is uncommitted, so wait for all entries so far.

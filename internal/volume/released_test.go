@@ -54,7 +54,6 @@ func withDestination(t *testing.T, nodes int, chunkBytes int64, test func(*testi
 	synctest.Test(t, func(t *testing.T) {
 		c := simulate.Up(t, nodes, min(nodes, 2), chunkBytes)
 		defer c.Down()
-		c.AwaitReady()
 		d := &destination{t: t, cluster: c, drain: volume.Unwrap(c.Client())}
 		defer d.drain.Close()
 		for i := range 3 {

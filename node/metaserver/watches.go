@@ -187,8 +187,8 @@ func (l *leader) openWatch(ctx context.Context, r *wire.WatchRequest) (*watch, e
 	if err := rpc.Park(ctx); err != nil {
 		return nil, err
 	}
-	if err := l.cfg.Meta.Map().RequireFeature(version.FeatureSnapshots); err != nil {
-		return nil, wire.Failf(syscall.EOPNOTSUPP, "%v", err)
+	if err := wire.RequireFeature(l.cfg.Meta.Map(), version.FeatureSnapshots); err != nil {
+		return nil, err
 	}
 
 	var owner string

@@ -2,6 +2,7 @@ package wire
 
 import (
 	"fmt"
+	"syscall"
 
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/base/version"
@@ -410,4 +411,19 @@ func (m *RaftStatusReply) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Index)
 	codec.Int(c, &m.LastEntryTime)
 	codec.Slice(c, &m.Voters, func(c *codec.Coder, id *placement.NodeID) { c.String((*string)(id)) })
+}
+
+// RequireFeature returns nil if feature f is active in the cluster with the map m, and otherwise the status with which
+// to refuse a request that needs f: EOPNOTSUPP if some node is too old, or a transient one if no node has joined yet.
+func RequireFeature(m *placement.Map, f version.Feature) error {
+	err := m.RequireFeature(f)
+	if err == nil {
+		return nil
+	}
+
+	// A new cluster has a leader a moment before that leader's own join activates the first feature version.
+	if m.FeatureVersion == 0 {
+		return Busy("the cluster is starting")
+	}
+	return Failf(syscall.EOPNOTSUPP, "%v", err)
 }

@@ -61,7 +61,6 @@ func withRestoredJob(t *testing.T, test func(*testing.T, *restoredJob)) {
 		// Unlike the rest of a simulated node, its cache needs a real directory.
 		c := simulate.Up(t, 1, 1, 1<<20, func(cfg *config.Config) { cfg.Node.DataDir = t.TempDir() })
 		defer c.Down()
-		c.AwaitReady()
 		j := &restoredJob{fsys: c.Client()}
 		defer j.fsys.Close()
 

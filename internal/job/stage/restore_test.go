@@ -274,7 +274,6 @@ func checkRestore(t *testing.T, fsys *client.FS, external string, tree []modelFi
 func startCluster(t *testing.T) *client.FS {
 	c := simulate.Up(t, 1, 1, store.SegmentBytes)
 	t.Cleanup(c.Down)
-	c.AwaitReady()
 
 	fsys := c.Client()
 	t.Cleanup(func() { treetest.Must(t, fsys.Close()) })

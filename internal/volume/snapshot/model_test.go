@@ -40,7 +40,6 @@ func withWorld(t *testing.T, nodes int, test func(*testing.T, *world), options .
 	synctest.Test(t, func(t *testing.T) {
 		w := &world{Cluster: simulate.Up(t, nodes, nodes, 16<<10, options...), t: t}
 		defer w.Down()
-		w.AwaitReady()
 		defer func() {
 			for _, v := range w.volumes {
 				v.Abort()

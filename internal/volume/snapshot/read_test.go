@@ -64,7 +64,6 @@ func withData(t *testing.T, nodes, replicas int, chunkBytes int64, test func(*da
 	synctest.Test(t, func(t *testing.T) {
 		c := simulate.Up(t, nodes, replicas, chunkBytes)
 		defer c.Down()
-		c.AwaitReady()
 		f := &dataFixture{
 			T: t, cluster: c, program: c.Client(), reader: volume.Unwrap(c.Client()),
 			random: rand.New(rand.NewPCG(seed, uint64(replicas))), versions: map[fileVersion][]byte{},

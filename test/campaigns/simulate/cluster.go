@@ -65,19 +65,6 @@ func Up(t testing.TB, n, replicas int, chunkBytes int64, options ...Option) *Clu
 	return c
 }
 
-// AwaitReady waits until all nodes, which must be running, have joined. The leader accepts basic commands earlier, but
-// refuses snapshots and released files until the first join has activated a feature version.
-func (c *Cluster) AwaitReady() {
-	c.t.Helper()
-	for _, m := range c.Nodes {
-		select {
-		case <-m.ready:
-		case <-time.After(time.Minute):
-			c.t.Fatalf("%s is not ready", m.Name)
-		}
-	}
-}
-
 func (c *Cluster) newNode() *Node {
 	cfg := config.Default()
 	cfg.Node.NodeID = fmt.Sprintf("node%d", c.nodeSeq)

@@ -35,7 +35,6 @@ type Node struct {
 	diskFailed bool               // if set, the daemon may exit with an error
 	stop       context.CancelFunc // nil while the node is down
 	done       chan error
-	ready      <-chan struct{} // see node.Node.Ready
 }
 
 // Start boots the node from its disk. It does nothing if the node is running.
@@ -65,7 +64,6 @@ func (m *Node) Start() {
 		m.c.t.Fatalf("start %s: %v", m.Name, err)
 	}
 	m.stop = stop
-	m.ready = n.Ready()
 	m.done = make(chan error, 1)
 	go func() {
 		err := n.Run(ctx)

@@ -66,7 +66,6 @@ func withFixture(t *testing.T, nodes int, test func(*fixture)) {
 func runFixture(t *testing.T, nodes int, test func(*fixture)) {
 	f := &fixture{Cluster: simulate.Up(t, nodes, 1, chunkBytes), t: t, dir: filetree.RealPath(t.TempDir())}
 	defer f.Down()
-	f.AwaitReady()
 	if nodes > 1 {
 		time.Sleep(15 * time.Second) // until all nodes vote
 	}
