@@ -35,7 +35,6 @@ type StageOut struct {
 
 	Seeded   map[string]Copy // by path, what was staged in from the destination
 	IsInside bool            // the whole destination is within the source of a stage-in
-	IsLate   bool            // the destination may have newer results, as in a salvage run
 
 	// StagedLinks has those paths of Links that are followed now, but were staged in as links. The destination has the
 	// link too, so only what the job has changed behind it is of interest. WasStaged recognizes the other files.
@@ -214,10 +213,7 @@ func (s *StageOut) aim(p *Placement, at string, found map[string]*store.Entry) {
 	p.At = at
 	p.Found = found[at]
 	p.Replaces = ""
-
-	a := &p.Node.Attr
-	isOvertaken := s.IsLate && p.Found != nil && p.Found.Mtime > max(a.Ctime, a.Mtime)
-	p.ReplacesAny = !p.IsTracked && !isOvertaken && p.Obstacle == nil
+	p.ReplacesAny = !p.IsTracked && p.Obstacle == nil
 
 	// The copy may take hours, so the commit checks this version again. It is the stable one, because publishing
 	// another hard link of the file changes its ctime.

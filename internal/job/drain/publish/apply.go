@@ -281,8 +281,8 @@ func (t *txn) installFile(ctx context.Context, i int) error {
 	})
 }
 
-// errOvertaken means that a late stage-out has found what may be the results of a later job.
-var errOvertaken = errors.New("it has changed since the job ended")
+// errOvertaken means that a plain stage-out has found what may be the results of a later job.
+var errOvertaken = errors.New("the destination may have a newer version")
 
 // installBeside gives the file of step i a conflict name. Each attempt chooses the same, and so finds its own work.
 func (t *txn) installBeside(ctx context.Context, i int) error {
@@ -308,8 +308,7 @@ func (t *txn) makeWay(ctx context.Context, i int, found *entry, hasContents func
 	case found == nil, t.mayDestroy(s, found):
 		return true, nil
 
-	case !t.Exact && (t.recovering || t.isLate) && found.Path == s.Path && (found.isDir() || !hasContents()):
-		// No job completes another's plain stage-out before it publishes, so this one may be days out of date.
+	case t.mayBeOvertaken(s, found) && (found.isDir() || !hasContents()):
 		return false, errOvertaken
 
 	case found.isDir():
@@ -369,7 +368,26 @@ func checkUnchanged(ctx context.Context, t *txn, name string, found *entry) erro
 }
 
 func (t *txn) mayDestroy(s *step, found *entry) bool {
-	return found.isFile() && (found.version == s.Old || found.version == s.Patched || s.Any && !t.recovering)
+	if !found.isFile() {
+		return false
+	}
+	return found.version == s.Old || found.version == s.Patched || s.Any && !t.recovering && !t.isSpared(s, found)
+}
+
+// isSpared applies [Transaction.SparesNewer] to what a step has found. The step asks again just before it acts, since
+// this process can be suspended at any point after it has prepared the step.
+func (t *txn) isSpared(s *step, found *entry) bool {
+	return t.sparesNewer && s.Any && found.isFile() && found.written > s.changed
+}
+
+// mayBeOvertaken reports whether an unexpected entry may belong to a later job, and so has the right to its name.
+func (t *txn) mayBeOvertaken(s *step, found *entry) bool {
+	if t.Exact || found.Path != s.Path {
+		return false
+	}
+
+	// No job completes another's plain stage-out before it publishes, so one that is recovered may be days out of date.
+	return t.recovering || t.isLate || t.isSpared(s, found)
 }
 
 // removeNames removes either the files and directories that are in the way of new ones, or the others.

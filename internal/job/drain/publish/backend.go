@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // backend is a [tree] or a [bucket]. Paths are relative to the top. What only a file system has, such as permissions
@@ -102,6 +103,10 @@ var (
 type entry struct {
 	store.Entry
 	version string // the stable one
+
+	// written is when the contents of a file were written. That is its mtime, but no later than the time at which the
+	// storage got the file. An mtime in the future would otherwise make the file newer than all results to come.
+	written posix.Time
 
 	links     uint64            // in a directory
 	allocated int64             // in a directory, in bytes

@@ -66,6 +66,12 @@ func (b *bucket) stat(ctx context.Context, name string) (*entry, error) {
 	}
 
 	e := &entry{Entry: store.Entry{Path: name, Size: o.Size, Version: o.ETag}, version: o.ETag}
+	e.written = posix.TimeOf(o.LastModified)
+	if mtime, ok := s3.DecodeMtime(o.UserMetadata); ok {
+		// The server's time has been rounded down to a whole second.
+		e.written = min(mtime, posix.TimeOf(o.LastModified.Add(time.Second)))
+	}
+
 	e.header = map[string]string{}
 	for key := range o.Headers {
 		if strings.HasPrefix(key, metadataPrefix) || slices.Contains(copiedHeaders, key) {

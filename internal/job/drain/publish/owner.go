@@ -9,8 +9,9 @@ import (
 	"github.com/benchfs/benchfs/internal/job/store"
 )
 
-// ownerFile has the id and the description of the latest drain. It only serves messages, so no failure to use it is an
-// error. It is separate from the lock file, because a job may notice a takeover only after the newcomer has ended.
+// ownerFile has the id and the description of the latest drain. It tells a job that has lost the destination to whom;
+// see [TakenError]. Fencing does not rely on it, so no failure to use it is an error. It is separate from the lock
+// file, because a job may notice a takeover only after the newcomer has ended.
 const ownerFile = store.WorkDir + "/owner"
 
 // unknownJob stands in for a description that is missing.
@@ -50,18 +51,28 @@ func (d *Dest) describeJob(ctx context.Context, job jobID) string {
 	return unknownJob
 }
 
-// takenError is an [ErrSuperseded] that names the other job.
-type takenError struct{ by string }
+// TakenError is an [ErrSuperseded] whose cause is known to be another job. A plain ErrSuperseded may also be the work
+// of a successor within the same job, of a command such as 'benchfs drain undo', or of a job that has left no trace.
+type TakenError struct{ by string }
 
-func (e takenError) Error() string { return e.by + " has taken over this destination" }
+func (e TakenError) Error() string { return e.by + " has taken over this destination" }
 
-func (takenError) Unwrap() error { return ErrSuperseded }
+// Unwrap returns [ErrSuperseded].
+func (TakenError) Unwrap() error { return ErrSuperseded }
 
 // explainTakeover returns the error for a job that has lost the destination.
 func (d *Dest) explainTakeover(ctx context.Context, loser jobID) error {
-	owner, description := d.readOwner(ctx)
-	if !loser.isDrain() || owner == "" || owner == loser {
+	if !loser.isDrain() {
 		return ErrSuperseded
 	}
-	return takenError{description}
+	if owner, description := d.readOwner(ctx); owner != "" && owner != loser {
+		return TakenError{description}
+	}
+
+	// The other job may have failed to write the owner file, or have yet to. While it runs, it has a lock file.
+	items, _ := d.backend.listItems(ctx) // without a listing, the cause stays unknown
+	if owner := findOwner(items).job; owner != "" && owner != loser {
+		return TakenError{unknownJob}
+	}
+	return ErrSuperseded
 }

@@ -10,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"sync"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // plan is a transaction before it has a record.
@@ -69,6 +71,8 @@ func (f *File) listStaged() []Patch {
 	return f.Patches
 }
 
+func (f *File) getChanged() posix.Time { return cmp.Or(f.Changed, f.Mtime) }
+
 func (f *File) validate() error {
 	if !slices.Contains([]fs.FileMode{0, fs.ModeSymlink, fs.ModeNamedPipe, fs.ModeSocket}, f.Mode.Type()) {
 		return errors.New("this type of file cannot be stored")
@@ -100,6 +104,7 @@ func planTransaction(tx Transaction) (*plan, error) {
 	p.Keep = tx.Keep
 	p.Continues = tx.Keep != "" && tx.Keep == d.lastKeep
 	p.isLate = tx.IsLate
+	p.sparesNewer = tx.SparesNewer
 	p.Exact = p.job.isDrain()
 	p.Announced = d.announced
 	p.Recopies = slices.Sorted(slices.Values(tx.Recopies))
@@ -123,9 +128,7 @@ func planTransaction(tx Transaction) (*plan, error) {
 // addSteps lists the steps and the directories. It does no I/O.
 func (p *plan) addSteps(sources []*source, dirs []Dir, removals []Name) error {
 	// Names appear in the order in which the job has changed the files, so a reader finds data before its marker.
-	slices.SortStableFunc(sources, func(a, b *source) int {
-		return cmp.Compare(cmp.Or(a.Changed, a.Mtime), cmp.Or(b.Changed, b.Mtime))
-	})
+	slices.SortStableFunc(sources, func(a, b *source) int { return cmp.Compare(a.getChanged(), b.getChanged()) })
 	p.sources = sources
 
 	all := dirSet{}
@@ -140,7 +143,7 @@ func (p *plan) addSteps(sources []*source, dirs []Dir, removals []Name) error {
 			p.expected[name.Path] = name
 
 			s.steps = append(s.steps, len(p.Steps))
-			p.Steps = append(p.Steps, step{Path: name.Path, Old: name.Version})
+			p.Steps = append(p.Steps, step{Path: name.Path, Old: name.Version, changed: s.getChanged()})
 			all.add(path.Dir(name.Path), true).Changes = true
 		}
 
@@ -320,7 +323,7 @@ func (t *txn) inspectSteps(ctx context.Context, p *plan) error {
 		s.wasFree = found == nil
 		isExpected, err := t.dest.isExpected(ctx, found, p.expected[s.Path])
 		switch {
-		case isExpected, found.isFile() && s.Any:
+		case isExpected, found.isFile() && s.Any && !t.isSpared(s, found):
 			s.Old = found.version
 			s.OldMode = found.Mode
 		case s.Any:

@@ -331,6 +331,12 @@ func (t *txn) planOldVersions(s *set, found []*entry) (files []*oldFile, copies 
 
 	for i, e := range found {
 		step := &t.Steps[i]
+
+		// The step will leave this file to its job, so an undo has nothing to bring back.
+		if t.isSpared(step, e) && !t.mayDestroy(step, e) {
+			continue
+		}
+
 		earlier := s.Files[step.Path]
 		f := &oldFile{Path: step.Path, Version: step.Old}
 		if !e.isFile() {

@@ -42,7 +42,8 @@ type record struct {
 	Recopies       []string // likewise; sorted
 	Continues      bool     // an earlier transaction has had the same Keep
 
-	isLate bool // see Transaction
+	isLate      bool // see Transaction
+	sparesNewer bool // likewise; a recovery does not need it, since it spares every version but the expected one
 }
 
 type peer struct {
@@ -70,8 +71,9 @@ type step struct {
 	New       string // the version of the new file, once it is known
 	Installed bool   // the new file got this path
 
-	wasFree bool // this process has prepared the step, and found nothing at its path
-	done    bool // in this process
+	changed posix.Time // see File; known only to the process that has prepared the step
+	wasFree bool       // this process has prepared the step, and found nothing at its path
+	done    bool       // in this process
 }
 
 // dirStep is a directory that a transaction changes or passes through.

@@ -254,6 +254,7 @@ func TestS3(t *testing.T) {
 	t.Run("late recovery", func(t *testing.T) { testLateRecovery(t, inS3) })
 	t.Run("appends", func(t *testing.T) { testAppendsAreNotKept(t, inS3) })
 	t.Run("room", func(t *testing.T) { testSurvivorsGiveWay(t, inS3) })
+	t.Run("newer results", func(t *testing.T) { testNewerResults(t, inS3) })
 	t.Run("merge", func(t *testing.T) { testMerge(t, inS3) })
 	t.Run("array", func(t *testing.T) { testJobArray(t, inS3) })
 }

@@ -30,6 +30,10 @@ type Transaction struct {
 	// IsLate is for a plain stage-out after which other jobs may have run. As in a recovery, it leaves the name to an
 	// unexpected version.
 	IsLate bool
+	// SparesNewer exempts a file from [Any] if it was written after the last change of the [File] that would replace
+	// it. Jobs that share a destination can publish in any order, as when one is suspended for an hour. With this, the
+	// name still ends up with the results that were written last.
+	SparesNewer bool
 }
 
 // Name is a path at the destination, and what the caller expects there. Anything else is an edit by the owner.
@@ -46,7 +50,7 @@ type Name struct {
 // Special values of [Name.Version].
 const (
 	None      = ""  // no file is expected
-	Any       = "*" // any file may be replaced
+	Any       = "*" // any file may be replaced, but see [Transaction.SparesNewer]
 	Directory = "/" // in a removal
 )
 
@@ -55,7 +59,7 @@ type File struct {
 	Names   []Name      // all its hard links, also those that it already has
 	Mode    fs.FileMode // with the type: regular, symlink, FIFO or socket
 	Mtime   posix.Time
-	Changed posix.Time // names appear in this order; 0 means Mtime
+	Changed posix.Time // its ctime; names appear in this order; 0 means Mtime
 	Size    int64      // in bytes, of a regular file
 
 	Target  string  // of a symlink
@@ -102,7 +106,8 @@ type Conflict struct {
 	// SavedAs is the path of the owner's version. It is empty if the owner has changed a base after the commit:
 	// the job's version must then be staged in full.
 	SavedAs string
-	// IsOvertaken means that the owner's version has kept the path, and SavedAs is the job's; see [Transaction.IsLate].
+	// IsOvertaken means that the owner's version has kept the path, and SavedAs is the job's. See [Transaction.IsLate]
+	// and [Transaction.SparesNewer].
 	IsOvertaken bool
 }
 

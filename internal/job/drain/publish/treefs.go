@@ -196,6 +196,7 @@ func (tr *tree) stat(_ context.Context, name string) (*entry, error) {
 	st := info.Sys().(*syscall.Stat_t)
 	e := &entry{Entry: store.NewEntry(name, info), links: uint64(st.Nlink), allocated: st.Blocks * 512}
 	e.version = e.StableVersion()
+	e.written = min(e.Mtime, e.Inode.Ctime)
 	return e, nil
 }
 

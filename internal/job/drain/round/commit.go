@@ -96,7 +96,10 @@ func ensureSet(id *string) string {
 
 func (p *part) newTransaction(keep string) publish.Transaction {
 	t := publish.Transaction{Dest: p.dest, Dirs: p.dirs, Removals: p.removals, Keep: keep, Recopies: p.recopies}
-	t.IsLate = p.stageOut != nil && p.stageOut.isLate
+	if s := p.stageOut; s != nil {
+		t.IsLate = s.isLate
+		t.SparesNewer = s.sparesNewer
+	}
 	for _, f := range p.files {
 		if p.spec.Drain {
 			f.Origin = p.newOrigin(&f.node.Attr)

@@ -39,7 +39,7 @@ const concurrentRequests = 16
 // Options are the settings of an [Engine]. All are optional.
 type Options struct {
 	// Job is the same for a job and its successors. It is empty outside a job, where running the same stage-out again
-	// resumes it.
+	// resumes it, and where a stage-out replaces newer files too; see [publish.Transaction.SparesNewer].
 	Job string
 	// Description names the job in the messages of other jobs.
 	Description string

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"math"
 	"slices"
 	"sync"
@@ -44,8 +45,8 @@ var (
 type FinishOptions struct {
 	Failed    bool // as if [Engine.MarkFailed] had been called
 	Finalized bool // all mounts are finalized or dead, so the snapshot need not wait for any
-	// Salvaged means that the destinations may have been in use since an earlier run. In a plain stage-out, a file
-	// there that is newer than its counterpart in BenchFS is then a conflict.
+	// Salvaged means that the destinations may have been in use since an earlier run. In a conflict of a plain
+	// stage-out, the file that is there then keeps its name.
 	Salvaged bool
 	// Losses has a sentence for each loss that no snapshot can show, because the output has never reached a mount.
 	Losses []string
@@ -106,6 +107,9 @@ func (e *Engine) Finish(ctx context.Context, options FinishOptions) Result {
 		_ = l.wider.Close(ctx)
 	}
 
+	if errors.Is(err, fs.ErrClosed) {
+		err = l.explainAbort(err)
+	}
 	if err != nil {
 		l.handleFailure(ctx, err)
 	}
@@ -113,6 +117,12 @@ func (e *Engine) Finish(ctx context.Context, options FinishOptions) Result {
 		l.reportLost(p)
 	}
 	return l.summarize(ctx)
+}
+
+// explainAbort returns the reason for which the cluster has been given up, if it has been, and otherwise err. The calls
+// of an aborted client say only that it is closed.
+func (l *lastRound) explainAbort(err error) error {
+	return cmp.Or(context.Cause(l.options.Usable), err)
 }
 
 // startReports resets the progress of each output, and passes it to [FinishOptions.Report] until stop is called.
@@ -234,8 +244,7 @@ func (l *lastRound) attempt(ctx context.Context) error {
 	}
 	c, sources, err := l.snapshotSources(ctx)
 	if err != nil {
-		// An aborted client says only that it is closed.
-		return fmt.Errorf("%w: %w", errUnlisted, cmp.Or(context.Cause(l.options.Usable), err))
+		return fmt.Errorf("%w: %w", errUnlisted, l.explainAbort(err))
 	}
 	r := &Round{engine: l.Engine, snapshot: c, hasFailed: l.failed.Load()}
 	l.round = r

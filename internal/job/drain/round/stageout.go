@@ -25,7 +25,9 @@ type stageOut struct {
 	source     *source
 	seed       *stage.Seed
 	placements []*plan.Placement
-	isLate     bool // see publish.Transaction
+
+	isLate      bool // see publish.Transaction
+	sparesNewer bool // likewise
 }
 
 // claims has the inode that gets each external path; see [plan.StageOut.Claim].
@@ -44,7 +46,10 @@ func (l *lastRound) planStageOut(ctx context.Context, p *part, s *source, claime
 			return fmt.Errorf("%w: %w", errUnlisted, err)
 		}
 	}
-	p.stageOut = &stageOut{source: s, seed: seed, isLate: l.Salvaged}
+
+	// Outside a job, a user has asked for this copy just now, and it replaces newer files as cp does. A job's results
+	// can be delayed for so long that another run has published its own.
+	p.stageOut = &stageOut{source: s, seed: seed, isLate: l.Salvaged, sparesNewer: l.options.Job != ""}
 
 	// The plan is made even without a destination, in order to name what is missing.
 	err := l.openDestination(ctx, p.output, false)
@@ -93,7 +98,7 @@ func (l *lastRound) newStageOutPlanner(p *part, external string, claimed claims)
 	seed := p.stageOut.seed
 	planner := &plan.StageOut{
 		Top: s.top, Only: s.only, Links: map[string]*plan.Node{}, Seeded: map[string]plan.Copy{},
-		IsLate: l.Salvaged, StagedLinks: map[string]bool{}, WasStaged: seed.HasState, Unstorable: p.unstorable,
+		StagedLinks: map[string]bool{}, WasStaged: seed.HasState, Unstorable: p.unstorable,
 	}
 
 	// If a symlink on the way to the destination has been redirected since the stage-in, only the spelled path shows

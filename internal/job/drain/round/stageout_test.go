@@ -133,7 +133,7 @@ func TestStageOutKeepsLateEdits(t *testing.T) {
 		f.must(f.job.Truncate("/large/f", 2*store.RangeBytes))
 
 		// The exporter asks for workers before it copies a large file, and so after the destinations have been listed.
-		f.must(f.open("dst:/o salvaged:/o large:/large", Options{Workers: func() []transfer.Worker {
+		f.must(f.open("dst:/o salvaged:/o large:/large", Options{Job: "job", Workers: func() []transfer.Worker {
 			f.do("dst/f=you")
 			return nil
 		}}))

@@ -40,6 +40,15 @@ func EncodeAttrs(e store.Entry) map[string]string {
 	return metadata
 }
 
+// DecodeMtime returns the mtime that [EncodeAttrs] has stored in user metadata, or false if there is no valid one.
+func DecodeMtime(metadata map[string]string) (posix.Time, bool) {
+	mtime, err := time.Parse(time.RFC3339Nano, metadata[mtimeKey])
+	if err != nil {
+		return 0, false
+	}
+	return posix.TimeOf(mtime), true
+}
+
 func hasAttrs(metadata map[string]string) bool {
 	return metadata[modeKey] != "" || metadata[mtimeKey] != "" || metadata[typeKey] != ""
 }
@@ -50,8 +59,8 @@ func decodeAttrs(e *store.Entry, metadata map[string]string) {
 	if bits, err := strconv.ParseUint(metadata[modeKey], 8, 32); err == nil {
 		e.Mode = e.Mode.Type() | filemode.FromPosix(posix.Mode(bits))&^fs.ModeType
 	}
-	if mtime, err := time.Parse(time.RFC3339Nano, metadata[mtimeKey]); err == nil {
-		e.Mtime = posix.TimeOf(mtime)
+	if mtime, ok := DecodeMtime(metadata); ok {
+		e.Mtime = mtime
 		e.Implied = false
 	}
 	if e.Mode.IsDir() {
