@@ -475,8 +475,7 @@ func TestRunPerNodeReplacedInstanceReturns(t *testing.T) {
 	j.expectSaved(0, 1, 2)
 }
 
-// Rank 0 is suspended during its stage-out, and wakes up after the next run. A further run of its own would take the
-// destination from newer results, and remove the data that it has just kept.
+// Rank 0 is suspended during its stage-out, and wakes up after the next run. Another node has taken over its commit.
 func TestRunPerNodeOldRank0LosesItsStageOut(t *testing.T) {
 	tier.Require(t, tier.Long)
 	const spareHost = 3
@@ -490,13 +489,94 @@ func TestRunPerNodeOldRank0LosesItsStageOut(t *testing.T) {
 	mustSucceed(t, j.Hosts[0].Unplug())
 	j.expectExit(0, "", append(next, j.start(spareHost, 0, line))...)
 
+	// Like any replaced instance, it starts over and finds no job to join.
 	mustSucceed(t, j.Hosts[0].Plug())
 	j.Hosts[0].Signal(hosts.Any, syscall.SIGCONT)
-	j.expectExit(1, "no longer holds its destination", 0)
-	if strings.Contains(j.readLog(0), "starting the job again") {
-		t.Error("the old rank 0 has started over")
-	}
+	j.awaitOutput("waiting for ranks 1", 0)
+	j.Hosts[0].Signal(hosts.Coordinator, syscall.SIGTERM)
+	j.expectExit(interrupted, "", 0)
 	j.expectSaved(0, 1, 2)
+}
+
+// One of two hosts is suspended during the stage-out, so no node can take over its commit. It completes that commit
+// after the next run has published newer results.
+func TestRunPerNodeOldStageOutSparesNewerResults(t *testing.T) {
+	tier.Require(t, tier.Long)
+	const spareHost = 2
+	j := newPerNodeJob(t)
+
+	const line = `exec benchfs run --node-rank $NODE_RANK --nodes 2 --scratch $SCRATCH --mount $TMPDIR/fs \
+		--rendezvous ./meet --stage-out out:/ -- sh -c '[ $NODE_RANK = 1 ] || cp contents $BENCHFS_MOUNT/result'`
+	mustSucceed(t, hosts.WriteFile(j.Home+"/contents", "old"))
+	j.start(0, 0, "export BENCHFS_FAILPOINTS='publish.record.before=1*sleep(8s)'; "+line)
+	j.start(1, 1, line)
+
+	// The commit has begun once its directory exists. It then needs the other node no more.
+	j.awaitOutput("stage-out to", 0)
+	sh(t, j.Home, "timeout 60 sh -c 'until [ -e out/.benchfs/tx.*/new-0 ]; do sleep 0.02; done'")
+	j.Hosts[0].Signal(hosts.Any, syscall.SIGSTOP)
+	mustSucceed(t, j.Hosts[0].Unplug(), hosts.WriteFile(j.Home+"/contents", "new"))
+	replacement := j.start(spareHost, 0, line)
+	j.expectExit(interrupted, "", 1)
+	j.expectExit(0, "", replacement, j.start(1, 1, line))
+
+	mustSucceed(t, j.Hosts[0].Plug())
+	j.Hosts[0].Signal(hosts.Any, syscall.SIGCONT)
+	j.expectExit(interrupted, "the job's version may be out of date", 0)
+	j.home.expect("out/result", "new")
+	sh(t, j.Home, "grep -x old out/result.benchfs-conflict-*")
+}
+
+// Rank 0 is cut off for longer than the outage timeout, and no scheduler replaces it. Another node saves the results.
+// Rank 0 must not take that node for a newer job, since the other instances are waiting for it.
+func TestRunPerNodeRank0ReturnsAfterOutage(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newPerNodeJob(t)
+
+	line := byDirectory + "--max-restarts 1 --replicas 2 " + strings.Replace(saveOnce, "1h", "15s", 1)
+	j.awaitOutput("started", j.startAll(line)...)
+	j.Hosts[0].Signal(hosts.Any, syscall.SIGSTOP)
+	mustSucceed(t, j.Hosts[0].Unplug())
+	j.awaitOutput("starting the job again", 1, 2)
+	j.awaitOutput("rank1 continues with stage-out", 1)
+
+	mustSucceed(t, j.Hosts[0].Plug())
+	j.Hosts[0].Signal(hosts.Any, syscall.SIGCONT)
+	j.expectExit(0, "", 0, 1, 2)
+	j.expectSaved(0, 1, 2)
+}
+
+// The host of rank 0 fails, and the scheduler ends the job. The other nodes must save the results before its SIGKILL.
+func TestRunPerNodeTerminatedWithoutRank0(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newPerNodeJob(t)
+
+	j.awaitOutput("started", j.startAll(byDirectory+"--outage-timeout 1h --replicas 2 "+saveOnTerm)...)
+	mustSucceed(t, j.Hosts[0].PowerOff())
+	j.Hosts[1].Signal(hosts.Coordinator, syscall.SIGTERM)
+	j.Hosts[2].Signal(hosts.Coordinator, syscall.SIGTERM)
+	j.expectExit(interrupted, "rank 0 is gone", 1, 2)
+	j.awaitOutput("rank1 continues with stage-out", 1)
+	mustSucceed(t, j.Hosts[0].Reset())
+}
+
+// A recovery takes over the commit of a preempted job. That job keeps its destination, and asks for another run.
+func TestRunPerNodeRecoveryDuringStageOut(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newPerNodeJob(t)
+
+	line := byDirectory + strings.Replace(saveOnTerm, "--drain", "--stage-out", 1)
+	j.awaitOutput("started", j.startAll("export BENCHFS_FAILPOINTS='publish.step.before=3*sleep(8s)'; "+line)...)
+	j.Hosts[1].Signal(hosts.Coordinator, syscall.SIGTERM)
+	sh(t, j.Home, "timeout 60 sh -c 'until [ -e out/.benchfs/tx.*/record ]; do sleep 0.02; done'")
+	j.expectExit(0, "", j.start(1, 1, "exec benchfs drain recover out"))
+
+	j.expectExit(interrupted, "", 0, 1, 2)
+	j.awaitOutput("Stage-out is incomplete", 0)
+	j.expectSaved(0, 1, 2)
+	for _, h := range j.Hosts {
+		mustSucceed(t, h.Reset())
+	}
 }
 
 // Two of three hosts vanish and are replaced. Rank 0 must not wait for a leader at each step of its end.
@@ -575,6 +655,7 @@ func TestRunPerNodeLosesNodeAtTheEnd(t *testing.T) {
 
 		next := j.start(spareHost, lost, line)
 		j.expectExit(interrupted, "has been replaced", 0, 1)
+		j.awaitOutput("the job was interrupted", 0)
 		j.expectSaved(0, 1, 2)
 		j.expectExit(0, "", next, j.start(0, 0, line), j.start(1, 1, line))
 	})

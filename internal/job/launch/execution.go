@@ -103,7 +103,7 @@ func (e *execution) run(signals <-chan os.Signal) (status int, _ error) {
 
 	// Otherwise a user would see a failure without any error.
 	if status == process.ExitInterrupted && record.ExitCode != status {
-		g.log.Printf("the job was interrupted, so its exit status is %d; run it again to continue", status)
+		g.log.Print(process.InterruptedNotice)
 	}
 	return status, err
 }
@@ -196,6 +196,7 @@ func (e *execution) finish(ctx, waiting context.Context, s *finalizer, record jo
 	hasFailed := stageErr != nil && ctx.Err() == nil // the error of an abort needs no other explanation
 	i.lostNode = j.instances != nil && j.instances.HasLostInstance() || s.hasLostNode(waiting, hasFailed)
 	i.lostDestination = o.isSuperseded()
+	i.hasRival = o.hasRival(ctx)
 	o.close(salvageable)
 	record.Profiles = profiles
 	if d := record.Drain; d != nil {
@@ -226,7 +227,7 @@ func (e *execution) finish(ctx, waiting context.Context, s *finalizer, record jo
 	e.update(func(l *lifecycle) { g.isInterrupted = l.asksForRestart(i) })
 	err = errors.Join(err, g.stop(salvageable || onlyInspects))
 	if salvageable {
-		stageErr = describeIncomplete(stageErr, e.salvage)
+		stageErr = describeIncomplete(stageErr, e.salvage, i.lostDestination)
 	}
 	for _, line := range hints {
 		g.log.Print("hint: ", line)

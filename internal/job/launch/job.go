@@ -141,7 +141,7 @@ func (j *Job) coordinate(ctx context.Context, signals chan os.Signal) (code int,
 	life := j.newLifecycle()
 	abandon := func(err error) (int, error) {
 		if errors.Is(err, publish.ErrSuperseded) && j.Salvage != "" {
-			err = describeIncomplete(err, salvage)
+			err = describeIncomplete(err, salvage, true)
 		}
 		o.close(j.Salvage != "")
 		if errors.Is(err, publish.ErrNested) {

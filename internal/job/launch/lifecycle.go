@@ -127,7 +127,8 @@ func (l *lifecycle) isInterrupted() bool { return l.stoppedBy == bySignal || l.s
 // incidents are what has happened to a job besides its command.
 type incidents struct {
 	lostNode        bool // or its mount
-	lostDestination bool // another job has taken it
+	lostDestination bool // the coordinator no longer has its lock
+	hasRival        bool // another job is known to have taken that destination
 	evicted         bool // one of several instances has received a termination signal, at any time
 	failed          bool // some step has returned an error
 }
@@ -147,6 +148,11 @@ func (l *lifecycle) newStatusRule(known incidents) func(hasLostInstance, hasSign
 		i.lostNode = i.lostNode || hasLostInstance
 		i.evicted = i.evicted || hasSignaledInstance
 		trial := snapshot
+
+		// The signal may have killed the processes for which the job has waited, however late it is reported.
+		if hasSignaledInstance {
+			trial.stop(byEviction)
+		}
 		return trial.end(i)
 	}
 }
@@ -158,11 +164,15 @@ func (l *lifecycle) end(i incidents) int {
 	}
 	l.advance(saving, ended)
 
+	// A coordinator that was cut off from its nodes loses the destination to one of them, which saves the results. That
+	// is still this job, which has been interrupted like any other that has lost nodes.
+	isTakenFromJob := i.lostDestination && (i.hasRival || !i.lostNode)
+
 	switch {
 	// Another run would only take the destination back from the newer job. So the command must not ask for one either.
-	case i.lostDestination && l.exitCode == process.ExitInterrupted:
+	case isTakenFromJob && l.exitCode == process.ExitInterrupted:
 		return 1
-	case i.lostDestination: // keeps the cases below from asking for another run
+	case isTakenFromJob: // keeps the cases below from asking for another run
 	// The command's status cannot be trusted: it may have failed because of the loss, or have missed it.
 	case i.lostNode && l.hasCommand:
 		return process.ExitInterrupted

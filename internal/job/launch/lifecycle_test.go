@@ -11,6 +11,7 @@ import (
 
 func TestExitStatus(t *testing.T) {
 	const again = process.ExitInterrupted
+	rivalAfterOutage := incidents{lostDestination: true, hasRival: true, lostNode: true}
 	for _, tt := range []struct {
 		name          string
 		during, after stopReason // the command
@@ -32,7 +33,9 @@ func TestExitStatus(t *testing.T) {
 		{"evicted after a success", notStopped, byEviction, 0, incidents{evicted: true}, 0},
 		{"fails because of a lost node", byFailedCommand, notStopped, 1, incidents{lostNode: true}, again},
 		{"misses a lost node", notStopped, notStopped, 0, incidents{lostNode: true}, again},
-		{"superseded", bySignal, notStopped, 0, incidents{lostDestination: true, lostNode: true}, 1},
+		{"superseded", bySignal, notStopped, 0, incidents{lostDestination: true}, 1},
+		{"superseded during an outage", bySignal, notStopped, 0, rivalAfterOutage, 1},
+		{"succeeded by its own node", bySignal, notStopped, 0, incidents{lostDestination: true, lostNode: true}, again},
 		{"superseded, and asks for another run", bySignal, notStopped, again, incidents{lostDestination: true}, 1},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -51,6 +54,29 @@ func TestExitStatus(t *testing.T) {
 			}
 		})
 	}
+}
+
+// A signal during the stage-out and one that is reported after it must give the same status.
+func TestLateSignalCountsAsEarlyOne(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		late := lifecycle{hasCommand: rapid.Bool().Draw(t, "has command")}
+		late.startCommand()
+		late.endCommand(rapid.SampledFrom([]int{0, 1, 143}).Draw(t, "code"), 0)
+		late.beginSaving(rapid.Bool().Draw(t, "has waited"))
+		i := incidents{
+			lostNode:        rapid.Bool().Draw(t, "lost node"),
+			lostDestination: rapid.Bool().Draw(t, "lost destination"),
+			failed:          rapid.Bool().Draw(t, "failed"),
+		}
+		got := late.newStatusRule(i)(false, true)
+
+		early := late
+		early.stop(byEviction)
+		i.evicted = true
+		if want := early.end(i); got != want {
+			t.Fatalf("status %d, want %d", got, want)
+		}
+	})
 }
 
 func TestAbortedStageOutGivesStatusOfCtrlC(t *testing.T) {

@@ -34,7 +34,7 @@ type outputs struct {
 	destinations []*attach.Attachment // of the drains; set by serveReleased
 	terminated   atomic.Bool          // the job has been told to stop
 
-	// owned ends with the cause [publish.ErrSuperseded] if another job takes a destination. open sets it with engine.
+	// owned ends with the cause [publish.ErrSuperseded] if a drain loses its lock. open sets it with engine.
 	owned   context.Context
 	disown  context.CancelCauseFunc
 	watcher sync.WaitGroup
@@ -94,9 +94,30 @@ func (o *outputs) close(keep bool) {
 	}
 }
 
-// isSuperseded reports whether another job has taken a destination.
+// isSuperseded reports whether this coordinator has lost the lock of a drain's destination.
 func (o *outputs) isSuperseded() bool {
 	return o.engine != nil && errors.Is(context.Cause(o.owned), publish.ErrSuperseded)
+}
+
+// checkLocks returns [publish.ErrSuperseded] if a drain has lost its lock, which the watcher may have yet to notice. It
+// ignores any other error, since that shows in a round too.
+func (o *outputs) checkLocks(ctx context.Context) error {
+	err := o.engine.CheckOwner(ctx)
+	if !errors.Is(err, publish.ErrSuperseded) {
+		return nil
+	}
+	o.disown(err)
+	return err
+}
+
+// hasRival reports whether a destination is known to have gone to another job, and not to a node of this one.
+func (o *outputs) hasRival(ctx context.Context) bool {
+	if !o.isSuperseded() {
+		return false
+	}
+
+	// The first error may lack the cause, and the other job may have left no trace by now. So both count.
+	return errors.As(errors.Join(context.Cause(o.owned), o.checkLocks(ctx)), new(publish.TakenError))
 }
 
 // hurry lifts the drain's rate limit because the job is ending. If it has failed, all further rounds also keep what
@@ -128,9 +149,8 @@ func (o *outputs) finish(ctx context.Context, v *verdict) (salvageable bool, err
 	}
 
 	// All destinations get one state together. If another job has taken one of them, none gets anything, not even
-	// survivors. Any other error will show in the round itself.
-	if err := o.engine.CheckOwner(ctx); errors.Is(err, publish.ErrSuperseded) {
-		o.disown(err) // the watcher may have yet to notice
+	// survivors.
+	if err := o.checkLocks(ctx); err != nil {
 		return true, err
 	}
 
@@ -174,9 +194,10 @@ func (o *outputs) finish(ctx context.Context, v *verdict) (salvageable bool, err
 		err = errors.Join(err, errors.New(list.shorten(missing.Error())))
 	}
 
-	// The watcher may not have noticed this either, and the job must not then ask for another run.
+	// The error may only mean that a recovery has taken over the commit, which leaves the job its destination. So the
+	// locks decide whether the job may still ask for another run.
 	if errors.Is(err, publish.ErrSuperseded) {
-		o.disown(err)
+		_ = o.checkLocks(ctx)
 		return true, err
 	}
 	return result.Salvageable, err

@@ -12,7 +12,6 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/launch/control"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
@@ -84,8 +83,8 @@ func (j *Job) describeSalvage(p control.Plan, specs []stage.Spec) string {
 
 // describeIncomplete adds the instructions for a salvage run to err. It does not wrap err: a cancellation would then be
 // reported as a mere interruption, without those instructions.
-func describeIncomplete(err error, salvage control.SalvageAdvice) error {
-	if errors.Is(err, publish.ErrSuperseded) {
+func describeIncomplete(err error, salvage control.SalvageAdvice, hasLostDestination bool) error {
+	if hasLostDestination {
 		return fmt.Errorf("%v\nThis job has stopped, because it no longer holds its destination. Its last results "+
 			"can go to a new directory; %s", err, salvage.Relocate)
 	}

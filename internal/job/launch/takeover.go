@@ -19,6 +19,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/job/drain"
+	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/launch/agent"
 	"github.com/benchfs/benchfs/internal/job/launch/control"
 	"github.com/benchfs/benchfs/internal/job/stage"
@@ -213,8 +214,10 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 	<-served
 	salvageable := true
 	o, err := open()
+	hasLostDestination := errors.Is(err, publish.ErrSuperseded)
 	if err == nil {
 		_, salvageable, err = s.saveResults(ctx, o)
+		hasLostDestination = o.isSuperseded()
 		if _, unsaved := t.SelectOutputs(p.Node); unsaved != nil {
 			err = errors.Join(err, unsaved)
 			salvageable = true
@@ -230,7 +233,7 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 	// Closing its client can take as long as an election, so this wait comes after all that is urgent.
 	release.Wait()
 	if salvageable {
-		err = describeIncomplete(err, t.Salvage)
+		err = describeIncomplete(err, t.Salvage, hasLostDestination)
 	}
 
 	// An agent that has stopped relays nothing.

@@ -24,6 +24,9 @@ const (
 // EX_TEMPFAIL of sysexits.h.
 const ExitInterrupted = 75
 
+// InterruptedNotice explains [ExitInterrupted] to a user whose command has had another status.
+const InterruptedNotice = "the job was interrupted, so its exit status is 75; run it again to continue"
+
 // ExitPollInterval is the time between checks for the exit of processes that are not children of this one. It is
 // shorter than timing.PollInterval because such waits are brief, and delay the end of the job.
 const ExitPollInterval = 10 * time.Millisecond

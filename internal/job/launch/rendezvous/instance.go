@@ -69,7 +69,7 @@ func Run(ctx context.Context, c *Config, signals <-chan os.Signal, report func(e
 	if c.Rank.Index == 0 {
 		return c.lead(ctx, r, a, report)
 	}
-	code, err := c.follow(ctx, r, a)
+	code, err := c.follow(ctx, r, a, closeLivenessPort)
 	report(err)
 	return code
 }
@@ -119,8 +119,6 @@ func (c *Config) lead(ctx context.Context, r *rendezvous, a *participant, report
 
 	node := a.status.Arrival.Node
 	var own sync.WaitGroup
-	defer own.Wait()
-	defer stop()
 	own.Go(func() { a.participate(context.Background(), m.exchange) })
 
 	starting, cancel := context.WithCancel(ctx)
@@ -136,7 +134,13 @@ func (c *Config) lead(ctx context.Context, r *rendezvous, a *participant, report
 			m.participants.end(terminationError{fmt.Errorf("%s was told to terminate", rank0)})
 		}
 	})
+	coordinatorCode := code
 	code, err = m.conclude(code, err)
+
+	// The coordinator has explained its own status, but not a signal or a loss that has come after its end.
+	if code == process.ExitInterrupted && coordinatorCode != code && m.holds(func() bool { return m.rule != nil }) {
+		a.log.Print(process.InterruptedNotice)
+	}
 
 	// The error is printed before any instance exits, since the scheduler may then kill this one.
 	report(err)
@@ -157,11 +161,15 @@ func (c *Config) lead(ctx context.Context, r *rendezvous, a *participant, report
 		}
 	}
 	m.dismiss(ctx, result)
+
+	// This wait is not deferred. The instance ends only with an outcome, so a panic above would turn into a hang.
+	stop()
+	own.Wait()
 	return result.Code
 }
 
-// follow is the part of the other ranks.
-func (c *Config) follow(ctx context.Context, r *rendezvous, a *participant) (int, error) {
+// follow is the part of the other ranks. leave closes this instance's liveness port.
+func (c *Config) follow(ctx context.Context, r *rendezvous, a *participant, leave func()) (int, error) {
 	// The instance arrives even so, or the others would wait for it.
 	if code, err := c.CheckCommand(); err != nil {
 		a.log.Print(err)
@@ -180,9 +188,13 @@ func (c *Config) follow(ctx context.Context, r *rendezvous, a *participant) (int
 	defer watching.Wait()
 	contact, lose := context.WithCancel(context.Background())
 	defer lose()
+
+	// An instance that has given up rank 0 reports nothing more. If rank 0 returns, it must not wait for those reports.
+	context.AfterFunc(contact, leave)
+
 	w := control.NewWatch(first.LivenessPort)
 	watching.Go(func() {
-		w.AwaitLoss(contact, c.Outage)
+		c.awaitLossOfRank0(contact, a.signaled, w)
 		lose()
 	})
 	responses := make(chan struct{}, 1)
@@ -206,6 +218,22 @@ func (c *Config) follow(ctx context.Context, r *rendezvous, a *participant) (int
 		return result.Code, errors.New("the job has failed: " + result.Reason)
 	}
 	return 0, nil
+}
+
+// awaitLossOfRank0 returns when rank 0 has ended or been unreachable for too long, or when ctx ends. signaled ends with
+// this instance's termination signal.
+func (c *Config) awaitLossOfRank0(ctx, signaled context.Context, w *control.Watch) {
+	untilSignaled, cancel := context.WithCancel(ctx)
+	defer cancel()
+	context.AfterFunc(signaled, cancel)
+	w.AwaitLoss(untilSignaled, c.Outage)
+
+	// A scheduler's SIGKILL follows its signal long before the outage timeout. The nodes need that time to save the
+	// results and to clean up, so the wait shrinks. It still covers the grace period, during which rank 0 waits for
+	// this instance too: a command may be saving its state, and an outage that ends in time must not cost its node.
+	if signaled.Err() != nil {
+		w.AwaitLoss(ctx, min(c.Outage, max(c.Grace, control.LostAfter)))
+	}
 }
 
 // awaitReplacement returns when ctx has ended, or the rendezvous leads to another rank 0 than the one that has admitted

@@ -30,6 +30,9 @@ type participant struct {
 	terminate chan struct{} // closed when the command is to end
 	run       chan RunOrder // receives at most one
 
+	signaled     context.Context // ends when this instance has received a termination signal
+	markSignaled context.CancelFunc
+
 	// mu guards the fields below, once participate has been called.
 	mu        sync.Mutex
 	status    instanceStatus
@@ -40,9 +43,10 @@ type participant struct {
 type exchangeFunc func(context.Context, instanceStatus) (orders, error)
 
 func newParticipant(c *Config, status instanceStatus, signals <-chan os.Signal) *participant {
+	signaled, markSignaled := context.WithCancel(context.Background())
 	return &participant{
 		config: c, log: log.New(c.Log, "benchfs: ", 0), signals: signals, status: status, interrupt: func() {},
-		terminate: make(chan struct{}), run: make(chan RunOrder, 1),
+		terminate: make(chan struct{}), run: make(chan RunOrder, 1), signaled: signaled, markSignaled: markSignaled,
 	}
 }
 
@@ -187,7 +191,10 @@ func (a *participant) superviseCommand(ctx context.Context) {
 	}
 }
 
-func (a *participant) reportTermination() { a.report(func(s *instanceStatus) { s.Terminated = true }) }
+func (a *participant) reportTermination() {
+	a.markSignaled()
+	a.report(func(s *instanceStatus) { s.Terminated = true })
+}
 
 func (a *participant) runCommand(run RunOrder) (outcome, *process.Descendants) {
 	var forwarding sync.WaitGroup

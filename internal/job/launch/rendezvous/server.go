@@ -410,11 +410,14 @@ func (m *Server) loseSilent(ctx context.Context, getPatience func() time.Duratio
 	// so a live instance sends the next at once.
 	since := time.Now()
 	m.order(func(*orders) {})
+
+	// An answer also expires, or a host could vanish unnoticed while this waits for another.
+	hasAnswered := func(s *seat) bool { return !s.heard.Before(since) && time.Since(s.heard) <= control.LostAfter }
+
 	var silent []*seat
 	isSettled := func() bool {
-		// An answer also expires, or a host could vanish unnoticed while this waits for another.
 		silent = slices.DeleteFunc(slices.Clone(r.seats[1:]), func(s *seat) bool {
-			return !s.isPresent() || !s.heard.Before(since) && time.Since(s.heard) <= control.LostAfter
+			return !s.isPresent() || hasAnswered(s)
 		})
 		return len(silent) == 0 || m.rule != nil && m.decideLocked() == process.ExitInterrupted
 	}
