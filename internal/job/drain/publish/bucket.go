@@ -66,10 +66,12 @@ func (b *bucket) stat(ctx context.Context, name string) (*entry, error) {
 	}
 
 	e := &entry{Entry: store.Entry{Path: name, Size: o.Size, Version: o.ETag}, version: o.ETag}
+
+	// The server's time has been rounded down to a whole second, so an mtime within that second is not in the future.
 	e.written = posix.TimeOf(o.LastModified)
-	if mtime, ok := s3.DecodeMtime(o.UserMetadata); ok {
-		// The server's time has been rounded down to a whole second.
-		e.written = min(mtime, posix.TimeOf(o.LastModified.Add(time.Second)))
+	mtime, hasMtime := s3.DecodeMtime(o.UserMetadata)
+	if hasMtime && mtime < posix.TimeOf(o.LastModified.Add(time.Second)) {
+		e.written = mtime
 	}
 
 	e.header = map[string]string{}

@@ -56,6 +56,13 @@ func testNewerResults(t *testing.T, k kind) {
 		})
 	}
 
+	t.Run("at once after a future mtime", func(t *testing.T) {
+		s := newSite(t, k)
+		s.open(Options{Job: "first"}).stageOutResult("1", time.Now(), future, "")
+		s.open(Options{Job: "second"}).stageOutResult("2", time.Now(), future, "")
+		s.expectFiles("result=2")
+	})
+
 	// The undo of a failed job must not go back at a path that this job has not changed.
 	t.Run("undo", func(t *testing.T) {
 		s := newSite(t, k)
