@@ -546,6 +546,32 @@ func TestRunPerNodeRank0ReturnsAfterOutage(t *testing.T) {
 	j.expectSaved(0, 1, 2)
 }
 
+// Rank 0 returns while another node is still saving the results, and ends its run. That must not stop the other nodes.
+func TestRunPerNodeRank0ReturnsDuringTakeover(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newPerNodeJob(t)
+
+	// Rank 1 saves the results. It first waits for the commands, which write only once the file end exists.
+	const line = byDirectory + `--outage-timeout 15s --grace 2m --replicas 2 --drain out:/ -- sh -ec '
+		trap "" TERM; echo started; until [ -e end -o $NODE_RANK = 0 -a -e back ]; do sleep 0.05; done
+		[ $NODE_RANK = 0 ] || echo saved >$BENCHFS_MOUNT/$NODE_RANK'`
+	j.awaitOutput("started", j.startAll(line)...)
+	j.Hosts[0].Signal(hosts.Any, syscall.SIGSTOP)
+	mustSucceed(t, j.Hosts[0].Unplug())
+	j.awaitOutput("rank1 continues with stage-out", 1)
+
+	mustSucceed(t, j.Hosts[0].Plug(), hosts.WriteFile(j.Home+"/back", ""))
+	j.Hosts[0].Signal(hosts.Any, syscall.SIGCONT)
+	j.expectExit(interrupted, "another node has taken over this job", 0)
+
+	mustSucceed(t, hosts.WriteFile(j.Home+"/end", ""))
+	j.expectExit(interrupted, "", 1, 2)
+	sh(t, j.Home, "[ $(find out -name '[12]' -not -path '*/.benchfs/*' | xargs cat | grep -c saved) -ge 2 ]")
+	for _, h := range j.Hosts {
+		mustSucceed(t, h.Reset())
+	}
+}
+
 // The host of rank 0 fails, and the scheduler ends the job. The other nodes must save the results before its SIGKILL.
 func TestRunPerNodeTerminatedWithoutRank0(t *testing.T) {
 	tier.Require(t, tier.Long)

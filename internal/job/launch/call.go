@@ -22,7 +22,14 @@ func call[In, Out any](ctx context.Context, n *node, m control.Method[In, Out], 
 	defer cancel(nil)
 	unregister := context.AfterFunc(contact, func() { cancel(errNodeLost) })
 	defer unregister()
-	return m.Post(ctx, n.peer(), in)
+	out, err = m.Post(ctx, n.peer(), in)
+
+	// A node that serves another coordinator is lost to this one. The pings would take seconds to conclude that.
+	if errors.Is(err, control.ErrOtherCoordinator) {
+		n.markTaken()
+		err = errNodeLost
+	}
+	return out, err
 }
 
 // retryCall is like call for an idempotent request, which it repeats until an agent has answered.

@@ -49,6 +49,9 @@ func (g *group) ping(ctx context.Context, n *node) error {
 	defer n.pinging.Unlock()
 	r, err := control.MethodPing.Post(ctx, n.peer(), control.PingRequest{LivenessPort: g.livenessPort, Seen: n.seen})
 	defer g.recordMountEnd(n, r.MountEnd, err) // after the events, which give the cause
+	if errors.Is(err, control.ErrOtherCoordinator) {
+		n.markTaken()
+	}
 	if err != nil {
 		return err
 	}
@@ -208,6 +211,20 @@ func (g *group) awaitQuorumGone(isGone func(rank int) bool, refresh func(context
 		}
 	}
 	return false
+}
+
+var errReplaced = errors.New("another node has taken over this job during an outage, and saves its results")
+
+// isReplaced reports whether another coordinator has taken over the job. That needs most of the nodes, so a candidate
+// that has won only a few does not count as long as this coordinator still has half of them.
+func (g *group) isReplaced() bool {
+	missing := 0
+	for _, n := range g.nodes {
+		if n.isTaken() || n.isLost() {
+			missing++
+		}
+	}
+	return 2*missing > len(g.nodes) && slices.ContainsFunc(g.nodes, (*node).isTaken)
 }
 
 // isWhole reports whether no node is lost.

@@ -403,12 +403,21 @@ func (s *finalizer) saveResults(
 ) (profiles map[string][]byte, salvageable bool, _ error) {
 	var v *verdict
 	var stageErr error
+	isReplaced := false
 
 	// The patience is 0 because the scheduler may kill the job at any moment. A node that is back by the end of an
 	// attempt earns another, but none is waited for. What counts is the last attempt's v and stageErr.
 	_ = s.g.retryAfterFaults(ctx, "stage-out", 0, func() error {
 		// The finalization comes first, so that no leftover process sees a write succeed that the last snapshot lacks.
 		s.finalize(ctx)
+
+		// The successor locks the destinations only once the commands have ended. A last round here would save too
+		// little, and then give up the locks from which the successor has to continue.
+		isReplaced = s.g.isReplaced()
+		if isReplaced {
+			return nil
+		}
+
 		s.updateLostPaths(ctx)
 		v = s.assess()
 		for _, warning := range v.warnings {
@@ -434,6 +443,10 @@ func (s *finalizer) saveResults(
 		}
 		return err
 	})
+	if isReplaced {
+		o.keepLocks()
+		return nil, true, errReplaced
+	}
 
 	err := errors.Join(stageErr, errors.Join(v.problems...), listFiles(v.files, newMissingList(s.specs)))
 	return v.profiles, salvageable, err

@@ -70,13 +70,14 @@ func newGroup(secretFile string, credentials *auth.Credentials, log *log.Logger)
 	return g
 }
 
+// add must follow the opening of the liveness port, if the group has one.
 func (g *group) add(h control.Hello) {
 	dialer := &net.Dialer{Timeout: control.ReachTimeout, KeepAliveConfig: control.KeepAlive}
 	transport := &http.Transport{TLSClientConfig: g.credentials.TLSConfig(), DialContext: dialer.DialContext}
 
 	// Staging sends many requests at a time. With the default of 2, most would need a new TLS handshake.
 	transport.MaxIdleConnsPerHost = 64
-	g.nodes = append(g.nodes, &node{Hello: h, http: &http.Client{Transport: transport}})
+	g.nodes = append(g.nodes, &node{Hello: h, http: &http.Client{Transport: transport}, coordinator: g.livenessPort.ID})
 }
 
 // launchNode starts n's agent and attaches to it.

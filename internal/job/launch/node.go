@@ -15,7 +15,8 @@ import (
 // node is a coordinator's handle on an agent. It is a [transfer.Worker].
 type node struct {
 	control.Hello
-	http *http.Client
+	http        *http.Client
+	coordinator string // see [control.Peer]
 
 	pinging sync.Mutex          // held during a ping
 	seen    control.EventCursor // guarded by pinging
@@ -29,6 +30,7 @@ type node struct {
 	mu       sync.Mutex
 	contact  context.Context // canceled when the node is lost, and nil until it responds again
 	lose     context.CancelFunc
+	taken    bool // the agent's latest answer was that it serves another coordinator
 	lastPing control.PingReply
 	mountEnd string            // see group.recordMountEnd
 	state    control.NodeState // what a relaunched agent must know
@@ -38,7 +40,9 @@ type node struct {
 	knownReports uint64             // how many of those had ended before the drain's current snapshot
 }
 
-func (n *node) peer() control.Peer { return control.Peer{Addr: n.Control, HTTP: n.http} }
+func (n *node) peer() control.Peer {
+	return control.Peer{Addr: n.Control, HTTP: n.http, Coordinator: n.coordinator}
+}
 
 func (n *node) update(f func()) {
 	n.mu.Lock()
@@ -58,6 +62,7 @@ func (n *node) markReached(r control.PingReply) {
 			r.Uncommitted = n.lastPing.Uncommitted
 		}
 		n.lastPing = r
+		n.taken = false
 		if n.contact == nil {
 			n.contact, n.lose = context.WithCancel(context.Background())
 		}
@@ -69,6 +74,13 @@ func (n *node) markLost() {
 		n.lose()
 		n.contact = nil
 	})
+}
+
+func (n *node) markTaken() { n.update(func() { n.taken = true }) }
+
+func (n *node) isTaken() (taken bool) {
+	n.update(func() { taken = n.taken })
+	return taken
 }
 
 func (n *node) getContact() (contact context.Context) {

@@ -141,6 +141,13 @@ func (o *outputs) keepReplaced() {
 	}
 }
 
+// keepLocks makes close leave the locks at the destinations, so that a successor can take them over.
+func (o *outputs) keepLocks() {
+	if o.engine != nil {
+		o.engine.MarkSalvageable()
+	}
+}
+
 // finish runs the last round, given the losses that no snapshot can show, and reports whether another attempt could
 // save more. If the job has failed, it keeps what the round replaces or removes, and prints how to get that back.
 func (o *outputs) finish(ctx context.Context, v *verdict) (salvageable bool, err error) {

@@ -221,7 +221,7 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 		if _, unsaved := t.SelectOutputs(p.Node); unsaved != nil {
 			err = errors.Join(err, unsaved)
 			salvageable = true
-			o.engine.MarkSalvageable()
+			o.keepLocks()
 		}
 		o.close(salvageable)
 	}

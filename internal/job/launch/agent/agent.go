@@ -417,6 +417,14 @@ func (a *agent) routes() http.Handler {
 			http.Error(w, "only the holder of the secret may control a node", http.StatusForbidden)
 			return
 		}
+
+		// A coordinator that has been replaced during an outage still ends the job when it returns. It must not stop
+		// the nodes from which its successor is saving the results. A ping has its own check, which can admit it.
+		sender := r.Header.Get(control.CoordinatorHeader)
+		if sender != "" && r.URL.Path != string(control.MethodPing) && !a.coordinator.Serves(sender) {
+			http.Error(w, control.ErrOtherCoordinator.Error(), http.StatusConflict)
+			return
+		}
 		mux.ServeHTTP(w, r)
 	})
 }

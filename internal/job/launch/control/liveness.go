@@ -130,13 +130,20 @@ func (w *Watch) Admit(b LivenessPort) (changed bool, _ error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if b.ID != w.current.ID && !w.vacant {
-		return false, errors.New("the agent has another coordinator")
+		return false, ErrOtherCoordinator
 	}
 	changed = b != w.current
 	w.current = b
 	w.vacant = false
 	w.NotePing()
 	return changed, nil
+}
+
+// Serves reports whether the agent may carry out the requests of the coordinator whose liveness port has that ID.
+func (w *Watch) Serves(id string) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return id == w.current.ID || w.vacant
 }
 
 // NotePing records another sign of life of the watched process.

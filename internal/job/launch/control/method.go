@@ -84,7 +84,16 @@ func (m Method[In, Out]) Handle(mux *http.ServeMux, f func(context.Context, In) 
 type Peer struct {
 	Addr string       // HOST:PORT
 	HTTP *http.Client // has the job's credentials
+
+	// Coordinator is the ID of the sender's liveness port if the sender is a job's coordinator, and otherwise "".
+	Coordinator string
 }
+
+// CoordinatorHeader carries [Peer.Coordinator].
+const CoordinatorHeader = "Benchfs-Coordinator"
+
+// ErrOtherCoordinator means that an agent has refused a request, because its node belongs to another coordinator.
+const ErrOtherCoordinator RefusedError = "the agent has another coordinator"
 
 // Post makes one attempt at a request. It returns a [RefusedError] if the peer's handler has failed. After any other
 // error, the request may or may not have been served.
@@ -111,6 +120,9 @@ func (p Peer) send(ctx context.Context, path string, body io.Reader) (io.ReadClo
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, "https://"+p.Addr+path, body)
 	if err != nil {
 		return nil, err
+	}
+	if p.Coordinator != "" {
+		req.Header.Set(CoordinatorHeader, p.Coordinator)
 	}
 	resp, err := p.HTTP.Do(req)
 	if err != nil {
