@@ -35,8 +35,9 @@ const (
 		if [ -e $NODE_RANK ]; then exit; fi
 		echo saved >$NODE_RANK; benchfs drain wait; echo started; sleep 600'`
 
-	// ignoreFailedSave exits with 0 after SIGTERM, even if it cannot write.
-	ignoreFailedSave = `--drain out:/ -- sh -ec 'trap end=1 TERM; echo started
+	// ignoreFailedSave exits with 0 after SIGTERM, even if it cannot write. That write takes seconds after a mount has
+	// died, and the grace period must not cut it short on a busy machine.
+	ignoreFailedSave = `--grace 1m --drain out:/ -- sh -ec 'trap end=1 TERM; echo started
 		until [ "$end" ]; do sleep 0.05 || :; done; echo saved >$BENCHFS_MOUNT/$BENCHFS_NODE_RANK || :'`
 )
 
