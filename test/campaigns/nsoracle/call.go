@@ -164,6 +164,8 @@ type event struct {
 
 	// raceEnd is when a rename and the calls that have raced it had all returned, or 0 if none has; see isRacedBy.
 	raceEnd time.Duration
+
+	hasLostName bool // of an open; see isNameTakenBy
 }
 
 // A phase starts when all calls of the previous one have returned and its pause has passed.

@@ -59,6 +59,7 @@ func check(history []*event, fuse bool) verdict {
 			if e.isRacedBy(other) {
 				e.raceEnd = max(e.raceEnd, e.End, other.End)
 			}
+			e.hasLostName = e.hasLostName || e.isNameTakenBy(other)
 		}
 		c.events[e.process] = append(c.events[e.process], e)
 	}
@@ -163,6 +164,9 @@ func (c *checker) advance(s *state, e *event, p *progress) bool {
 		}
 		if c.fuse && s.isStaleCreate(e, at) {
 			p.exception = staleCreate
+		}
+		if c.fuse && s.isRacedOpen(e, at) {
+			p.exception = racedOpen
 		}
 		if c.fuse && s.isOtherLinkError(e, at) {
 			p.exception = otherLinkError

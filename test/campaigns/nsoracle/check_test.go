@@ -20,6 +20,8 @@ func TestChecker(t *testing.T) {
 	ok, missing := result{}, result{Errno: unix.ENOENT}
 	lock := call{Op: opFlock, Flags: exclusive}
 	createFile := call{Op: opOpen, Path: path{fromCwd, "a"}, Flags: unix.O_CREAT}
+	createB := call{Op: opOpen, Path: path{fromCwd, "b"}, Slot: 1, Flags: unix.O_CREAT}
+	symlinkB := call{Op: opSymlink, Path: path{fromCwd, "b"}, Target: "a"}
 	renameIntoFormerChild := func(mover int) []*event {
 		return []*event{
 			at(10, 11, 0, on(opMkdir, "c/a"), ok),
@@ -96,6 +98,18 @@ func TestChecker(t *testing.T) {
 		{"ESTALE for a free name in a moved directory", never, []*event{
 			at(10, 11, 1, rename("c", "b", 0), ok),
 			at(12, 13, 0, on(opMkdir, "b/a"), result{Errno: unix.ESTALE}),
+		}},
+		{"ESTALE for an open that a symlink has raced", onFUSE, []*event{
+			at(11, 12, 1, symlinkB, ok),
+			at(10, 13, 0, createB, result{Errno: unix.ESTALE}),
+		}},
+		{"ESTALE for an open of an earlier symlink", never, []*event{
+			at(8, 9, 1, symlinkB, ok),
+			at(10, 13, 0, createB, result{Errno: unix.ESTALE}),
+		}},
+		{"ESTALE for an open that a regular file has raced", never, []*event{
+			at(11, 12, 1, rename("a", "b", 0), ok),
+			at(10, 13, 0, createB, result{Errno: unix.ESTALE}),
 		}},
 		{"getcwd fails after a raced rename", onFUSE, getcwdAfterRename(statOldName(13, mountCount), missing)},
 		{

@@ -19,6 +19,7 @@ const (
 	oldPath         exception = "outdated .. or getcwd"
 	droppedCwd      exception = "ENOENT from getcwd after a raced rename"
 	staleCreate     exception = "ESTALE for EEXIST on a moved directory"
+	racedOpen       exception = "ESTALE from an open that a new symlink or FIFO has raced"
 )
 
 // An idSet holds inode IDs as sorted runes, which keeps an inode comparable.
@@ -121,6 +122,39 @@ func (s *state) isStaleCreate(e *event, c cursor) bool {
 	existing := s.lookup(c.at, c.rest)
 	_, moved := s.listAncestors(existing, e.mount)
 	return moved && s.isDir(existing)
+}
+
+// isNameTakenBy reports whether e is an open that may create its file or use an existing one, and other has added an
+// entry of that name at the same time, on another mount. It compares only the last components.
+func (e *event) isNameTakenBy(other *event) bool {
+	isOpen := e.Call.Op == opOpen && e.Call.Flags&(unix.O_CREAT|unix.O_EXCL) == unix.O_CREAT
+	if !isOpen || other.mount == e.mount || other.Result.Errno != 0 || other.End < e.Start || other.Start > e.End {
+		return false
+	}
+
+	name := filepath.Base(e.Call.Path.Name)
+	switch other.Call.Op {
+	case opSymlink, opMknod:
+		return filepath.Base(other.Call.Path.Name) == name
+	case opLink, opRename:
+		return filepath.Base(other.Call.NewPath.Name) == name
+	}
+	return false
+}
+
+// isRacedOpen reports whether an open has failed with ESTALE, and its name leads to a symlink or FIFO that has appeared
+// during the call. FUSE_CREATE can only return a regular file, so the mount has to ask the kernel for another lookup.
+// The kernel grants one for each call, which an outdated dentry may have used up.
+func (s *state) isRacedOpen(e *event, c cursor) bool {
+	if !e.hasLostName || e.Result.Errno != unix.ESTALE || c.rest != filepath.Base(e.Call.Path.Name) || !s.isDir(c.at) {
+		return false
+	}
+	found := s.lookup(c.at, c.rest)
+	if found == 0 {
+		return false
+	}
+	fileType := s.inodes[found].mode & unix.S_IFMT
+	return fileType == unix.S_IFLNK || fileType == unix.S_IFIFO
 }
 
 // isOtherLinkError reports whether the call has got EPERM for linking a directory into one that another mount has
