@@ -12,7 +12,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
@@ -170,28 +169,36 @@ func checkFile(t *testing.T, s subject, want store.Entry, data []byte) {
 	}
 }
 
-func checkListing(t *testing.T, s store.Store, dir string, want ...string) {
+// checkListing also checks that no file has been left open after its removal.
+func checkListing(t *testing.T, s subject, name string, want ...string) {
 	t.Helper()
 
 	// The kernel reports a close to a FUSE server only after the call has returned. If the removal of that file gets
-	// there first, libfuse keeps it under another name until then. A file that was left open stays in the listing.
-	isBeingClosed := func(name string) bool { return strings.Contains(name, ".fuse_hidden") }
+	// there first, libfuse keeps it under another name, and versions with its bug 746 can then forget to remove that.
+	// So those names say nothing about the store, and the descriptors are examined instead.
 	var got []string
-	for end := time.Now().Add(10 * time.Second); ; time.Sleep(10 * time.Millisecond) {
-		got = nil
-		treetest.Must(t, s.List(t.Context(), dir, func(page []store.Entry) {
-			for _, e := range page {
+	treetest.Must(t, s.List(t.Context(), name, func(page []store.Entry) {
+		for _, e := range page {
+			if !strings.Contains(e.Path, ".fuse_hidden") {
 				got = append(got, e.Path)
 			}
-		}))
-		if !slices.ContainsFunc(got, isBeingClosed) || time.Now().After(end) {
-			break
+		}
+	}))
+	if tree, ok := s.Store.(*dir.Tree); ok {
+		top := filetree.RealPath(tree.Root().Name()) + "/"
+		descriptors, err := os.ReadDir("/proc/self/fd")
+		treetest.Must(t, err)
+		for _, fd := range descriptors {
+			target, _ := os.Readlink("/proc/self/fd/" + fd.Name()) // it may have been closed since
+			if strings.HasPrefix(target, top) && strings.HasSuffix(target, " (deleted)") {
+				t.Errorf("%s is still open", target)
+			}
 		}
 	}
 
 	slices.Sort(got)
 	if !slices.Equal(got, want) {
-		t.Errorf("%s holds %q, want %q", dir, got, want)
+		t.Errorf("%s holds %q, want %q", name, got, want)
 	}
 }
 
