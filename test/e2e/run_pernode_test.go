@@ -578,13 +578,54 @@ func TestRunPerNodeTerminatedWithoutRank0(t *testing.T) {
 	tier.Require(t, tier.Long)
 	j := newPerNodeJob(t)
 
-	j.awaitOutput("started", j.startAll(byDirectory+"--outage-timeout 1h --replicas 2 "+saveOnTerm)...)
+	// Each host has eight tasks, to which its command passes the signal. Each task then saves a file of its own.
+	const tasks = 8
+	line := byDirectory + fmt.Sprintf(`--outage-timeout 1h --grace 30s --replicas 2 --drain out:/ -- sh -ec '
+		for task in $(seq %d); do (
+			trap end=1 TERM; name=$NODE_RANK.$task; touch ready$name
+			until [ "$end" ]; do sleep 0.2 || :; done; echo saved >$BENCHFS_MOUNT/$name
+		) & pids="$pids $!"; done
+		trap "kill $pids" TERM
+		for task in $(seq %[1]d); do until [ -e ready$NODE_RANK.$task ]; do sleep 0.05; done; done
+		echo started; wait || wait'`, tasks)
+	j.awaitOutput("started", j.startAll(line)...)
 	mustSucceed(t, j.Hosts[0].PowerOff())
 	j.Hosts[1].Signal(hosts.Coordinator, syscall.SIGTERM)
 	j.Hosts[2].Signal(hosts.Coordinator, syscall.SIGTERM)
 	j.expectExit(interrupted, "rank 0 is gone", 1, 2)
 	j.awaitOutput("rank1 continues with stage-out", 1)
+
+	for rank := 1; rank <= 2; rank++ {
+		for task := 1; task <= tasks; task++ {
+			j.home.expect(fmt.Sprintf("out/%d.%d", rank, task), "saved")
+		}
+	}
 	mustSucceed(t, j.Hosts[0].Reset())
+}
+
+// A command succeeds, but its background worker is killed by a scheduler that signals one process after another. The
+// instance's own signal comes only after the stage-out. The worker has not finished, so the job has not succeeded.
+func TestRunPerNodeSignaledAfterItsWorkerWasKilled(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newPerNodeJob(t)
+
+	const line = byDirectory + `--linger 10m --stage-out out:/ -- sh -ec '
+		if [ $NODE_RANK = 1 ]; then sleep 600 >$BENCHFS_MOUNT/unfinished & fi'`
+	all := j.startAll(line)
+	j.awaitOutput("waiting up to", 0)
+
+	// Rank 0 does not announce a success until all instances answer. So it waits here, with the results saved.
+	j.Hosts[2].Signal(hosts.Coordinator, syscall.SIGSTOP)
+	j.expectExit(0, "", j.start(1, 1, "pkill -TERM -fx 'sleep 600'"))
+	j.awaitOutput("for 1 instance to answer", 0)
+
+	j.Hosts[1].Signal(hosts.Coordinator, syscall.SIGTERM)
+	j.awaitOutput("the job was interrupted", 0)
+	j.Hosts[2].Signal(hosts.Coordinator, syscall.SIGCONT)
+	j.expectExit(interrupted, "", all...)
+	if strings.Contains(j.readLog(0), "does not answer") {
+		t.Error("the loss of rank 2 has decided the status, and not the signal")
+	}
 }
 
 // A recovery takes over the commit of a preempted job. That job keeps its destination, and asks for another run.

@@ -208,6 +208,27 @@ func TestUnusableClusterEndsCopiesAndKeepsLastState(t *testing.T) {
 	})
 }
 
+// The calls of an aborted client fail with "file already closed", which would tell the user nothing.
+func TestAbortedClientReportsWhyClusterWasGivenUp(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/shard=good")
+		f.start("job", "+dst:/out")
+		f.do("/out/shard=newer")
+
+		errGone := errors.New("no quorum")
+		usable, giveUp := context.WithCancelCause(f.t.Context())
+		f.engine.options.Usable = usable
+		giveUp(errGone)
+		volume.Unwrap(f.own).Abort()
+
+		r := f.finish()
+		if failure := r.Specs[0].Failure; !errors.Is(failure, errGone) || !r.Salvageable {
+			f.t.Errorf("%+v", r)
+		}
+		f.checkFiles("dst", "shard=good")
+	})
+}
+
 func TestRecordedLossStopsRoundsOfSuccessor(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.do("dst/shard=good")
