@@ -552,7 +552,8 @@ func TestRunPerNodeRank0ReturnsDuringTakeover(t *testing.T) {
 	tier.Require(t, tier.Long)
 	j := newPerNodeJob(t)
 
-	// Rank 1 saves the results. It first waits for the commands, which write only once the file end exists.
+	// Rank 1 saves the results. It first waits for the commands, which write only once the file end exists. That wait
+	// lasts at most 12 s, since the node of rank 0 counts as lost. Rank 0 must return and exit within that time.
 	const line = byDirectory + `--outage-timeout 15s --grace 2m --replicas 2 --drain out:/ -- sh -ec '
 		trap "" TERM; echo started; until [ -e end -o $NODE_RANK = 0 -a -e back ]; do sleep 0.05; done
 		[ $NODE_RANK = 0 ] || echo saved >$BENCHFS_MOUNT/$NODE_RANK'`
@@ -567,7 +568,7 @@ func TestRunPerNodeRank0ReturnsDuringTakeover(t *testing.T) {
 
 	mustSucceed(t, hosts.WriteFile(j.Home+"/end", ""))
 	j.expectExit(interrupted, "", 1, 2)
-	sh(t, j.Home, "[ $(find out -name '[12]' -not -path '*/.benchfs/*' | xargs cat | grep -c saved) -ge 2 ]")
+	j.expectSaved(1, 2)
 	for _, h := range j.Hosts {
 		mustSucceed(t, h.Reset())
 	}
@@ -580,7 +581,7 @@ func TestRunPerNodeTerminatedWithoutRank0(t *testing.T) {
 
 	// Each host has eight tasks, to which its command passes the signal. Each task then saves a file of its own.
 	const tasks = 8
-	line := byDirectory + fmt.Sprintf(`--outage-timeout 1h --grace 30s --replicas 2 --drain out:/ -- sh -ec '
+	line := byDirectory + fmt.Sprintf(`--outage-timeout 1h --grace 1m --replicas 2 --drain out:/ -- sh -ec '
 		for task in $(seq %d); do (
 			trap end=1 TERM; name=$NODE_RANK.$task; touch ready$name
 			until [ "$end" ]; do sleep 0.2 || :; done; echo saved >$BENCHFS_MOUNT/$name

@@ -208,25 +208,48 @@ func TestUnusableClusterEndsCopiesAndKeepsLastState(t *testing.T) {
 	})
 }
 
+// unnoticedContext has a cause once it is canceled, but wakes no goroutine. A call then fails before the cancellation
+// has reached it, which is otherwise a matter of chance.
+type unnoticedContext struct{ context.Context }
+
+func (unnoticedContext) Done() <-chan struct{} { return nil }
+
 // The calls of an aborted client fail with "file already closed", which would tell the user nothing.
 func TestAbortedClientReportsWhyClusterWasGivenUp(t *testing.T) {
-	withFixture(t, 1, func(f *fixture) {
-		f.do("dst/shard=good")
-		f.start("job", "+dst:/out")
-		f.do("/out/shard=newer")
+	for _, moment := range []string{"before the snapshot", "after the snapshot"} {
+		t.Run(moment, func(t *testing.T) {
+			withFixture(t, 1, func(f *fixture) {
+				f.do("dst/shard=good")
+				f.start("job", "+dst:/out")
+				f.do("/out/shard=newer")
 
-		errGone := errors.New("no quorum")
-		usable, giveUp := context.WithCancelCause(f.t.Context())
-		f.engine.options.Usable = usable
-		giveUp(errGone)
-		volume.Unwrap(f.own).Abort()
+				errGone := errors.New("no quorum")
+				usable, giveUp := context.WithCancelCause(f.t.Context())
+				defer giveUp(nil)
+				f.engine.options.Usable = unnoticedContext{usable}
+				abort := func() {
+					giveUp(errGone)
+					volume.Unwrap(f.own).Abort()
+				}
 
-		r := f.finish()
-		if failure := r.Specs[0].Failure; !errors.Is(failure, errGone) || !r.Salvageable {
-			f.t.Errorf("%+v", r)
-		}
-		f.checkFiles("dst", "shard=good")
-	})
+				options := FinishOptions{Finalized: true}
+				if moment == "before the snapshot" {
+					abort()
+				} else {
+					// A missing file provides a callback between the snapshot and the commit.
+					options.Losses = []string{"a mount has died"}
+					options.Unstored = MissingError{{Path: "/out/unstored", Err: errors.New("lost")}}
+					options.OnMissing = func(MissingError) { abort() }
+				}
+
+				r := f.engine.Finish(f.t.Context(), options)
+				if !errors.Is(r.Specs[0].Failure, errGone) || !r.Salvageable {
+					f.t.Errorf("%+v", r)
+				}
+				f.checkFiles("dst", "shard=good")
+			})
+		})
+	}
 }
 
 func TestRecordedLossStopsRoundsOfSuccessor(t *testing.T) {

@@ -15,6 +15,20 @@ import (
 	"github.com/benchfs/benchfs/test/support/treetest"
 )
 
+func TestAgentServesOnlyItsCurrentCoordinator(t *testing.T) {
+	w := NewWatch(LivenessPort{ID: "old"})
+	if !w.Serves("old") || w.Serves("new") {
+		t.Error("the agent must serve only its first coordinator")
+	}
+
+	w.setVacant(true)
+	_, err := w.Admit(LivenessPort{ID: "new"})
+	treetest.Must(t, err)
+	if w.Serves("old") || !w.Serves("new") {
+		t.Error("after a takeover, the agent must serve only the successor")
+	}
+}
+
 func TestAgentTellsOutageFromEnd(t *testing.T) {
 	const timeout, never = 10 * time.Minute, time.Hour
 	refused, silent := error(syscall.ECONNREFUSED), os.ErrDeadlineExceeded

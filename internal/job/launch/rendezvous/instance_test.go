@@ -7,8 +7,9 @@ import (
 	"time"
 )
 
-// A panic must end rank 0, so that the other instances notice the loss. If rank 0 waited for an outcome instead, it would
-// look alive, and the job would hang.
+// A panic must end rank 0, so that the other instances notice the loss. If rank 0 waited for an outcome instead, it
+// would look alive, and the job would hang. A panic leaves the cleanup to the exit of the process, so the instance's
+// server on loopback stays until the tests end.
 func TestPanicOfCoordinatorEndsInstance(t *testing.T) {
 	const bug = "a bug in the coordinator"
 	c := &Config{
