@@ -53,6 +53,34 @@ func TestDeleteAndSnapshot(t *testing.T) {
 	}
 }
 
+// The blocks share the matchers of a deletion. Wrong results are rare, so this test is mainly for the race detector.
+func TestDeleteWithNegativeMatcherFromManyBlocks(t *testing.T) {
+	const blocks = 8
+	s := open(t, Config{Admin: true, maintenanceInterval: never})
+	start := time.Now().Add(-time.Minute).UnixMilli()
+	for i := range int64(blocks) {
+		at := start + 1000*i
+		s.write1(&prompb.WriteRequest{Timeseries: []prompb.TimeSeries{series("a", at, 1), series("b", at, 1)}})
+		if err := s.db.flushHead(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if got := len(s.db.blocks()); got < 2 {
+		t.Fatalf("%d blocks, want several", got)
+	}
+
+	response := s.call(http.MethodPost, "admin/tsdb/delete_series", `match[]=a{job!="x",zone!="y"}`)
+	if response != `{"status":"success","data":null}` {
+		t.Fatalf("delete: %s", response)
+	}
+	if got := s.value("sum(count_over_time(a[1h])) or vector(0)"); got != "0" {
+		t.Errorf("%s samples of the deleted series are left", got)
+	}
+	if got := s.value("count_over_time(b[1h])"); got != fmt.Sprint(blocks) {
+		t.Errorf("%s samples of the other series are left, want %d", got, blocks)
+	}
+}
+
 // unreadableFS fails read-only opens with EIO while broken is set.
 type unreadableFS struct {
 	vfs.FS

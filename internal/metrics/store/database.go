@@ -270,9 +270,26 @@ func (d *database) deleteSeries(ctx context.Context, start, end int64, selectors
 		return err
 	}
 	for _, selector := range selectors {
+		// The TSDB deletes from all blocks concurrently, and each of its goroutines sorts the same slice of matchers in
+		// place. One of them could then miss a matcher, and delete other series (Prometheus' pull request 19689).
+		// Sorting does not write to a slice that is in order already.
+		if err := d.sortMatchers(ctx, selector); err != nil {
+			return fmt.Errorf("delete series: %w", err)
+		}
 		if err := d.tsdb.Delete(ctx, start, end, selector...); err != nil {
 			return fmt.Errorf("delete series: %w", err)
 		}
 	}
 	return nil
+}
+
+// sortMatchers puts matchers in the order in which the TSDB applies them. The TSDB does not export that order, so this
+// looks the matchers up in the head, which sorts them as a side effect.
+func (d *database) sortMatchers(ctx context.Context, matchers []*labels.Matcher) error {
+	index, err := d.tsdb.Head().Index()
+	if err != nil {
+		return err
+	}
+	_, err = tsdb.PostingsForMatchers(ctx, index, matchers...)
+	return errors.Join(err, index.Close())
 }

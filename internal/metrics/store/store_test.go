@@ -39,6 +39,13 @@ func openNoWait(t *testing.T, cfg Config) *testStore {
 		cfg.Dir = t.TempDir()
 	}
 	cfg.pollInterval = testPollInterval
+
+	// A deletion races with any query inside Prometheus' TSDB; see the gaps in docs/contributing/testing.md. So a store
+	// that can delete evaluates no rules here, whose queries would come at random times.
+	if cfg.Admin && cfg.Topology == nil {
+		cfg.Topology = quiet
+	}
+
 	s, err := Open(cfg)
 	if err != nil {
 		t.Fatal(err)
