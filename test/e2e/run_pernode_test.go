@@ -588,7 +588,7 @@ func TestRunPerNodeTerminatedWithoutRank0(t *testing.T) {
 		) & pids="$pids $!"; done
 		trap "kill $pids" TERM
 		for task in $(seq %[1]d); do until [ -e ready$NODE_RANK.$task ]; do sleep 0.05; done; done
-		echo started; wait || wait'`, tasks)
+		echo started; for pid in $pids; do wait "$pid" || wait "$pid"; done'`, tasks)
 	j.awaitOutput("started", j.startAll(line)...)
 	mustSucceed(t, j.Hosts[0].PowerOff())
 	j.Hosts[1].Signal(hosts.Coordinator, syscall.SIGTERM)
