@@ -60,6 +60,12 @@ func (g *group) ping(ctx context.Context, n *node) error {
 	}
 	g.printSourceErrors(n, r.SourceErrors, false)
 	n.seen = r.Seen
+
+	// The return is counted before the node is reachable. Otherwise retryAfterFaults could find all nodes back without
+	// an event and give up, or charge the event to its next attempt.
+	if n.hasServed() && n.isLost() {
+		g.report(n, "node is back")
+	}
 	n.markReached(r)
 	return nil
 }
@@ -85,9 +91,6 @@ func (g *group) watch(n *node) {
 			// relaunches is not reset, or an agent that dies soon after each start would be replaced forever.
 			silence = 0
 			refusals = 0
-			if wasLost {
-				g.report(n, "node is back")
-			}
 			continue
 		}
 

@@ -100,6 +100,28 @@ func TestPingPassesOnItsCursor(t *testing.T) {
 	})
 }
 
+// writerFunc is a log that calls a function for each message.
+type writerFunc func(message string)
+
+func (f writerFunc) Write(text []byte) (int, error) {
+	f(string(text))
+	return len(text), nil
+}
+
+func TestReturnIsCountedBeforeNodeIsReachable(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := attachFakes(t, &fakeAgent{})
+		g.nodes[0].markLost()
+
+		var wasWhole []bool
+		g.log.SetOutput(writerFunc(func(string) { wasWhole = append(wasWhole, g.isWhole()) }))
+		treetest.Must(t, g.ping(t.Context(), g.nodes[0]))
+		if !slices.Equal(wasWhole, []bool{false}) || !g.isWhole() {
+			t.Errorf("the group was whole at each message: %v; want one message, before it is whole", wasWhole)
+		}
+	})
+}
+
 func TestDeadNodeDoesNotStallTheEnd(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dead, stalled := &fakeAgent{}, &fakeAgent{usage: control.Usage{Tasks: []control.Task{{Name: "writer"}}}}

@@ -28,9 +28,9 @@ type node struct {
 
 	// mu guards the fields below.
 	mu       sync.Mutex
-	contact  context.Context // canceled when the node is lost, and nil until it responds again
-	lose     context.CancelFunc
-	taken    bool // the agent's latest answer was that it serves another coordinator
+	contact  context.Context    // canceled when the node is lost, and nil until it responds again
+	lose     context.CancelFunc // nil until the agent has first accepted a ping
+	taken    bool               // the agent's latest answer was that it serves another coordinator
 	lastPing control.PingReply
 	mountEnd string            // see group.recordMountEnd
 	state    control.NodeState // what a relaunched agent must know
@@ -67,6 +67,12 @@ func (n *node) markReached(r control.PingReply) {
 			n.contact, n.lose = context.WithCancel(context.Background())
 		}
 	})
+}
+
+// hasServed reports whether the agent has ever accepted this coordinator.
+func (n *node) hasServed() (yes bool) {
+	n.update(func() { yes = n.lose != nil })
+	return yes
 }
 
 func (n *node) markLost() {
