@@ -547,31 +547,58 @@ func TestRunPerNodeRank0ReturnsAfterOutage(t *testing.T) {
 	j.expectSaved(0, 1, 2)
 }
 
-// Rank 0 returns while another node is still saving the results, and ends its run. That must not stop the other nodes.
+// Rank 0 returns while another node is saving the results. That node needs the data of all, since there is one replica.
 func TestRunPerNodeRank0ReturnsDuringTakeover(t *testing.T) {
 	tier.Require(t, tier.Long)
-	j := newPerNodeJob(t)
+	for _, output := range []string{"--stage-out out", "--drain out:/ --drain-interval 1h"} {
+		t.Run(strings.Fields(output)[0], func(t *testing.T) {
+			j := newPerNodeJob(t)
 
-	// Rank 1 saves the results. It first waits for the commands, which write only once the file end exists. That wait
-	// lasts at most 12 s, since the node of rank 0 counts as lost. Rank 0 must return and exit within that time.
-	const line = byDirectory + `--outage-timeout 15s --grace 2m --replicas 2 --drain out:/ -- sh -ec '
-		trap "" TERM; echo started; until [ -e end -o $NODE_RANK = 0 -a -e back ]; do sleep 0.05; done
-		[ $NODE_RANK = 0 ] || echo saved >$BENCHFS_MOUNT/$NODE_RANK'`
+			// The commands of ranks 1 and 2 outlast the termination, so the successor has to wait for them.
+			line := byDirectory + "--outage-timeout 15s --grace 2m " + output + ` -- sh -ec 'trap "" TERM
+				echo saved | dd of=$BENCHFS_MOUNT/$NODE_RANK conv=fsync status=none; echo started
+				until [ -e end$NODE_RANK ]; do sleep 0.05; done'`
+			j.awaitOutput("started", j.startAll(line)...)
+			interruptTakeover(t, j.Site, "0", func() { j.awaitOutput("rank1 continues with stage-out", 1) })
+
+			mustSucceed(t, hosts.WriteFile(j.Home+"/end0", ""))
+			j.awaitOutput("leaving the results to that node", 0)
+			mustSucceed(t, hosts.WriteFile(j.Home+"/end1", ""), hosts.WriteFile(j.Home+"/end2", ""))
+			j.Hosts[1].Signal(hosts.Agent, syscall.SIGCONT)
+
+			// A scheduler may kill all instances once one has exited, so the results must be there by then.
+			j.expectExit(interrupted, "If that node has not finished", 0)
+			j.expectSaved(0, 1, 2)
+			j.expectExit(interrupted, "", 1, 2)
+			for _, h := range j.Hosts {
+				mustSucceed(t, h.Reset())
+			}
+		})
+	}
+}
+
+// Rank 0 vanishes, and during the takeover so does another node. The successor must not wait for a leader at each step.
+func TestRunPerNodeSuccessorWithoutQuorum(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newPerNodeJobWithSpares(t, 2)
+
+	// The commands ignore the termination, so the successor is still waiting for them when the second host fails.
+	line := byDirectory + "--grace 20s " + strings.Replace(saveOnce, "sleep 600", `trap "" TERM; sleep 600`, 1)
 	j.awaitOutput("started", j.startAll(line)...)
-	j.Hosts[0].Signal(hosts.Any, syscall.SIGSTOP)
-	mustSucceed(t, j.Hosts[0].Unplug())
+	mustSucceed(t, j.Hosts[0].PowerOff())
+	next := []int{j.start(3, 0, line)}
 	j.awaitOutput("rank1 continues with stage-out", 1)
 
-	mustSucceed(t, j.Hosts[0].Plug(), hosts.WriteFile(j.Home+"/back", ""))
-	j.Hosts[0].Signal(hosts.Any, syscall.SIGCONT)
-	j.expectExit(interrupted, "another node has taken over this job", 0)
-
-	mustSucceed(t, hosts.WriteFile(j.Home+"/end", ""))
-	j.expectExit(interrupted, "", 1, 2)
-	j.expectSaved(1, 2)
-	for _, h := range j.Hosts {
-		mustSucceed(t, h.Reset())
+	mustSucceed(t, j.Hosts[2].PowerOff())
+	start := time.Now()
+	next = append(next, j.start(4, 2, line))
+	j.expectExit(interrupted, "gone for good", 1)
+	if elapsed := time.Since(start); elapsed > time.Minute {
+		t.Errorf("rank 1 has ended after %v", elapsed)
 	}
+
+	j.expectExit(0, "", append(next, j.start(1, 1, line))...)
+	j.expectSaved(0, 1, 2)
 }
 
 // The host of rank 0 fails, and the scheduler ends the job. The other nodes must save the results before its SIGKILL.

@@ -1,9 +1,11 @@
 package e2e
 
 import (
+	"context"
 	"os"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/benchfs/benchfs/test/support/hosts"
 	"github.com/benchfs/benchfs/test/support/tier"
@@ -60,4 +62,53 @@ func TestKilledJobLeavesNoSSHToDeadHost(t *testing.T) {
 
 	mustSucceed(t, s.Hosts[1].PowerOff(), command.Process.Kill())
 	j.await("ssh to exit", func() bool { return len(s.Hosts[0].Find(hosts.SSH)) == 0 })
+}
+
+// interruptTakeover cuts off the first host until the second has taken over, which awaitTakeover must wait for. It then
+// suspends that successor, so that the caller can take its time, and brings the first host back. It returns when the
+// first node is in service again. name is that of a file with data on that node.
+func interruptTakeover(t *testing.T, s *hosts.Site, name string, awaitTakeover func()) {
+	// A mount reports closes in the background, and a file that it seems to have open may lack changes. This commits
+	// the queue that has them.
+	_, err := s.Hosts[0].Run(t.Context(), "cd $TMPDIR/fs; mkdir later; sync .")
+	mustSucceed(t, err)
+
+	s.Hosts[0].Signal(hosts.Any, syscall.SIGSTOP)
+	mustSucceed(t, s.Hosts[0].Unplug())
+	awaitTakeover()
+	s.Hosts[1].Signal(hosts.Agent, syscall.SIGSTOP)
+	mustSucceed(t, s.Hosts[0].Plug())
+	s.Hosts[0].Signal(hosts.Any, syscall.SIGCONT)
+
+	// The node counts as up at its first heartbeat, but stays so only if its metadata catches up at once. It can serve
+	// a read only when that has happened, so the read comes first.
+	ctx, cancel := context.WithTimeout(t.Context(), 90*time.Second)
+	defer cancel()
+	_, err = s.Hosts[2].Run(ctx, `until cat $TMPDIR/fs/`+name+`; do sleep 0.2; done
+		export BENCHFS_SECRET_FILE=$(echo $SCRATCH/benchfs-*/secret-*)
+		server=$(pgrep -af '[b]enchfs mount' | grep -o -e '--server [^ ]*')
+		until benchfs cluster status $server | grep -E '^(rank0|h1) +up'; do sleep 0.2; done`)
+	mustSucceed(t, err)
+}
+
+// A batch script ends with 'benchfs run', and its scheduler then kills the nodes. So a 'benchfs run' that has been
+// replaced during an outage must outlast its successor, and leave it the data of the launching host.
+func TestReplacedLauncherAwaitsItsSuccessor(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := startHostsJob(t, "--outage-timeout 15s --grace 2m --stage-out out")
+	for i, h := range j.site.Hosts {
+		j.on(i, "printf saved | dd conv=fsync status=none of="+h.Name)
+	}
+
+	// The successor waits for this writer.
+	j.on(2, "(until [ -e ~/end ]; do sleep 0.05; done) >open 2>&1 &")
+	interruptTakeover(t, j.site, "h1", func() { j.awaitOutput("h2 continues with stage-out") })
+
+	mustSucceed(t, hosts.WriteFile(j.dir+"/end", ""))
+	j.awaitOutput("leaving the results to that node")
+	j.site.Hosts[1].Signal(hosts.Agent, syscall.SIGCONT)
+	j.end(interrupted)
+	for _, h := range j.site.Hosts {
+		j.expect("out/"+h.Name, "saved")
+	}
 }

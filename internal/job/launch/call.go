@@ -23,8 +23,6 @@ func call[In, Out any](ctx context.Context, n *node, m control.Method[In, Out], 
 	unregister := context.AfterFunc(contact, func() { cancel(errNodeLost) })
 	defer unregister()
 	out, err = m.Post(ctx, n.peer(), in)
-
-	// A node that serves another coordinator is lost to this one. The pings would take seconds to conclude that.
 	if errors.Is(err, control.ErrOtherCoordinator) {
 		n.markTaken()
 		err = errNodeLost

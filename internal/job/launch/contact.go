@@ -15,7 +15,6 @@ import (
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/job/launch/control"
-	"github.com/benchfs/benchfs/internal/volume"
 )
 
 const (
@@ -77,14 +76,14 @@ func (g *group) report(n *node, event string) {
 	}
 }
 
-// watch pings an agent until the group is closed, and launches another if it is certainly gone.
+// watch pings an agent until this coordinator resigns or closes the group, and launches another agent if that one is
+// certainly gone.
 func (g *group) watch(n *node) {
 	var silence time.Duration
 	refusals := 0
 	relaunches := 0
-	for start := time.Now(); backoff.Sleep(g.ctx, control.PingInterval); start = time.Now() {
-		ctx, cancel := context.WithTimeout(g.ctx, control.PingTimeout)
-		wasLost := n.isLost()
+	for start := time.Now(); backoff.Sleep(g.leading, control.PingInterval); start = time.Now() {
+		ctx, cancel := context.WithTimeout(g.leading, control.PingTimeout)
 		err := g.ping(ctx, n)
 		cancel()
 		if err == nil {
@@ -100,17 +99,17 @@ func (g *group) watch(n *node) {
 		// Marking the node as lost ends the requests that wait for it. The pings continue, because it may return
 		// with its data. Silence is added up per attempt, so that a suspension of this process does not count.
 		silence += control.MeasureWait(start)
-		if silence >= control.LostAfter && !wasLost {
+		if silence >= control.LostAfter && !n.isLost() {
 			n.markLost()
 			g.report(n, "node lost; calls that need it wait for its return")
 			g.reportLostQuorum(n)
 		}
 
 		// Only a refusal shows that the host is up and the agent is not. A silent host may still have its agent,
-		// and could not be reached to start another. An agent that was told to stop is meant to be gone.
-		// relaunch is nil for a service, and in an agent that has taken over, which does not know how to launch
-		// others.
-		if !errors.Is(err, syscall.ECONNREFUSED) || n.relaunch == nil || n.isStopped() {
+		// and could not be reached to start another. An agent that was told to stop is meant to be gone, and a
+		// successor may have told it so. relaunch is nil for a service, and in an agent that has taken over, which
+		// does not know how to launch others.
+		if !errors.Is(err, syscall.ECONNREFUSED) || n.relaunch == nil || n.isStopped() || g.isReplaced() {
 			continue
 		}
 
@@ -179,23 +178,20 @@ var errQuorumGone = errors.New("half or more of the metadata members are gone fo
 
 // watchQuorum gives up the cluster once its quorum cannot return. Each step of the job's end would otherwise wait for a
 // leader until its own timeout, while the replacements of the lost nodes are idle. isGone reports whether the instance
-// of a rank is.
+// of a rank is, and refresh is like recordVoters.
 //
 // Only calls to the cluster are cut short. A round that has its record is still completed at the destination, and the
 // last round fails as it would have after the timeouts, so the nodes keep their data.
-func (g *group) watchQuorum(isGone func(rank int) bool) {
-	fsys := g.client // disconnect clears the field
+func (g *group) watchQuorum(isGone func(rank int) bool, refresh func(context.Context) bool) {
 	g.watchers.Go(func() {
-		if g.awaitQuorumGone(isGone, func(ctx context.Context) bool { return g.recordVoters(ctx, fsys) }) {
+		if g.awaitQuorumGone(isGone, refresh) {
 			g.log.Printf("%v; no longer waiting for the cluster", errQuorumGone)
 			g.giveUp(errQuorumGone)
-			volume.Unwrap(fsys).Abort()
 		}
 	})
 }
 
-// awaitQuorumGone returns true when the quorum cannot return, and false if the group is stopped first. refresh is
-// recordVoters.
+// awaitQuorumGone returns true when the quorum cannot return, and false if the group is stopped first.
 func (g *group) awaitQuorumGone(isGone func(rank int) bool, refresh func(context.Context) bool) bool {
 	// A silent node may return while its instance has a seat, and an agent may outlive its instance.
 	isMissing := func(i int) bool { return isGone(i) && g.nodes[i].isLost() }
@@ -214,20 +210,6 @@ func (g *group) awaitQuorumGone(isGone func(rank int) bool, refresh func(context
 		}
 	}
 	return false
-}
-
-var errReplaced = errors.New("another node has taken over this job during an outage, and saves its results")
-
-// isReplaced reports whether another coordinator has taken over the job. That needs most of the nodes, so a candidate
-// that has won only a few does not count as long as this coordinator still has half of them.
-func (g *group) isReplaced() bool {
-	missing := 0
-	for _, n := range g.nodes {
-		if n.isTaken() || n.isLost() {
-			missing++
-		}
-	}
-	return 2*missing > len(g.nodes) && slices.ContainsFunc(g.nodes, (*node).isTaken)
 }
 
 // isWhole reports whether no node is lost.

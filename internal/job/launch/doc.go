@@ -49,7 +49,8 @@
 //     is closed, so they do not outlive the agent.
 //   - A job's processes never write to the directory underneath the mount, where their output would be lost unnoticed.
 //     A dead mount stays in place until they have been killed.
-//   - An agent serves one coordinator at a time, and a new coordinator needs a majority of the agents.
+//   - An agent serves one coordinator at a time, and a new coordinator needs a majority of the agents. A coordinator
+//     that finds itself replaced stops no node (resign.go).
 //   - A request that is retried is idempotent, also if it reaches the successor of the agent that first received it.
 //
 // # Outline of a job

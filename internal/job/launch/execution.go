@@ -225,12 +225,37 @@ func (e *execution) finish(ctx, waiting context.Context, s *finalizer, record jo
 	// The data stays if another attempt could save more, and after a salvage run that was not asked to save anything.
 	onlyInspects := j.Salvage != "" && len(j.StageOut) == 0
 	e.update(func(l *lifecycle) { g.isInterrupted = l.asksForRestart(i) })
-	err = errors.Join(err, g.stop(salvageable || onlyInspects))
-	if salvageable {
+
+	// Once the results have been left to a successor, that holds even if its agents have come back meanwhile.
+	hasLeftResults := errors.Is(stageErr, errReplaced)
+	if hasLeftResults || g.isReplaced() {
+		i.lostNode = true
+		e.leaveToSuccessor(ctx)
+	} else {
+		err = errors.Join(err, g.stop(salvageable || onlyInspects))
+	}
+	if hasLeftResults && !i.hasRival {
+		stageErr = fmt.Errorf("%w. If that node has not finished the stage-out, %s", stageErr, e.salvage.Repeat)
+	} else if salvageable {
 		stageErr = describeIncomplete(stageErr, e.salvage, i.lostDestination)
 	}
 	for _, line := range hints {
 		g.log.Print("hint: ", line)
 	}
 	return i, errors.Join(err, stageErr)
+}
+
+// leaveToSuccessor resigns. It also keeps this process from exiting while the nodes are saving the results, since a
+// scheduler would kill them when its batch script ends. ctx ends if the user aborts.
+func (e *execution) leaveToSuccessor(ctx context.Context) {
+	g := e.outputs.g
+	g.resign()
+
+	// An instance outlasts its own agent in any case. It must announce the job's outcome first, because only then does
+	// that agent stop waiting for silent coordinators until the outage timeout.
+	if e.job.instances != nil {
+		e.job.leavesAgent = true
+		return
+	}
+	g.awaitAgents(ctx)
 }

@@ -113,9 +113,18 @@ func (s *finalizer) awaitWriters(ctx context.Context, timeout time.Duration) (ha
 		// For the same reason the message is held back, or jobs that have left nothing would print it.
 		if waited > minWriterWait && !hasWaited {
 			hasWaited = true
-			s.g.log.Printf("waiting up to %v for %s", timeout.Round(time.Second), abbreviate(busy))
+			s.g.log.Printf("waiting up to %s for %s", s.describeLimit(timeout), abbreviate(busy))
 		}
 	}
+}
+
+// describeLimit says for how long awaitWriters will wait with that timeout.
+func (s *finalizer) describeLimit(timeout time.Duration) string {
+	limit := timeout.Round(time.Second).String()
+	if !s.g.isWhole() && timeout > degradedTimeout {
+		return fmt.Sprintf("%v (%s if the lost nodes return)", degradedTimeout, limit)
+	}
+	return limit
 }
 
 // inspect updates what is known of a node's tasks and open files.

@@ -24,6 +24,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/launch/process"
 	"github.com/benchfs/benchfs/internal/job/launch/spawn"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
 // requestTimeout bounds a request to an agent that responds to pings. It is a last resort, and exceeds flushTimeout
@@ -42,8 +43,10 @@ type group struct {
 	wereRunning []string          // set by start: the IDs of the nodes whose daemons it has found running
 	choices     choices           // set by start, for a job
 
-	ctx          context.Context // of the liveness port, the pings and Slurm's steps; canceled by close
+	ctx          context.Context // of the fetchers and Slurm's steps; canceled by close
 	cancel       context.CancelFunc
+	leading      context.Context // of the liveness port and the pings; canceled by resign too
+	stopLeading  context.CancelFunc
 	livenessPort control.LivenessPort // zero for a service
 	watchers     sync.WaitGroup
 	events       atomic.Int64 // number of faults and recoveries so far
@@ -65,6 +68,7 @@ type group struct {
 func newGroup(secretFile string, credentials *auth.Credentials, log *log.Logger) *group {
 	g := &group{clientAuth: auth.Files{Secret: secretFile}, log: log, credentials: credentials, created: time.Now()}
 	g.ctx, g.cancel = context.WithCancel(context.Background())
+	g.leading, g.stopLeading = context.WithCancel(g.ctx)
 	g.usable, g.giveUp = context.WithCancelCause(context.Background())
 	g.mounts, g.failMounts = context.WithCancelCause(context.Background())
 	return g
@@ -319,8 +323,18 @@ func (g *group) listServers() (addrs []string) {
 }
 
 func (g *group) connect(ctx context.Context) (err error) {
-	g.client, err = control.DialCluster(ctx, g.listServers(), g.clientAuth)
+	g.client, err = g.dial(ctx)
 	return err
+}
+
+// dial returns a new client of the cluster, whose calls fail at once if watchQuorum gives up that cluster.
+func (g *group) dial(ctx context.Context) (*client.FS, error) {
+	fsys, err := control.DialCluster(ctx, g.listServers(), g.clientAuth)
+	if err != nil {
+		return nil, err
+	}
+	context.AfterFunc(g.usable, volume.Unwrap(fsys).Abort)
+	return fsys, nil
 }
 
 // arm tells the agents that the command starts, and how to stage out without this process. t may be nil.

@@ -73,6 +73,10 @@ type Job struct {
 	sources   []*attach.Attachment // for each element of Attach
 	instances *rendezvous.Server   // set on rank 0 by RunInstance
 	newDirs   []string             // that checkArguments has created for drains, parents first
+
+	// leavesAgent means that this host's agent outlasts the coordinator. That agent still needs the secret's file, and
+	// removes it itself.
+	leavesAgent bool
 }
 
 // reportTimeout bounds the report's queries to the cluster. A hung node delays the cleanup by this much, and the
@@ -116,7 +120,11 @@ func (j *Job) coordinate(ctx context.Context, signals chan os.Signal) (code int,
 	if err != nil {
 		return 0, err
 	}
-	defer nodedir.RemoveSecret(secretFile)
+	defer func() {
+		if !j.leavesAgent {
+			nodedir.RemoveSecret(secretFile)
+		}
+	}()
 	credentials, err := auth.Open(auth.Files{Secret: secretFile})
 	if err != nil {
 		return 0, err
@@ -126,7 +134,7 @@ func (j *Job) coordinate(ctx context.Context, signals chan os.Signal) (code int,
 	// after the nodes were stopped, because agents take its end for the death of this process.
 	g := newGroup(secretFile, credentials, log.New(j.Log, "benchfs: ", 0))
 	defer g.close()
-	g.livenessPort, err = control.OpenLivenessPort(g.ctx, j.Allocation.IsLocal(), j.Allocation.Interface)
+	g.livenessPort, err = control.OpenLivenessPort(g.leading, j.Allocation.IsLocal(), j.Allocation.Interface)
 	if err != nil {
 		return 0, err
 	}
@@ -276,7 +284,8 @@ func (j *Job) setUp(ctx context.Context, o *outputs, p control.Plan, salvage con
 	}
 	g.recordVoters(ctx, g.client)
 	if j.instances != nil {
-		g.watchQuorum(j.instances.IsGone)
+		fsys := g.client // disconnect clears the field
+		g.watchQuorum(j.instances.IsGone, func(ctx context.Context) bool { return g.recordVoters(ctx, fsys) })
 	}
 
 	// Only the command needs mounts, since staging uses clients of its own. Local nodes share one mount point, so
@@ -348,6 +357,7 @@ func (j *Job) setUp(ctx context.Context, o *outputs, p control.Plan, salvage con
 	if len(j.StageOut) > 0 {
 		t = &control.Takeover{
 			StageOut: j.StageOut, LogFile: findLogFile(), Salvage: salvage, AttachRequests: j.AttachRequests,
+			Voters: g.voters.Load(),
 		}
 		for _, n := range g.nodes {
 			t.Agents = append(t.Agents, n.Hello)

@@ -30,7 +30,7 @@ type node struct {
 	mu       sync.Mutex
 	contact  context.Context    // canceled when the node is lost, and nil until it responds again
 	lose     context.CancelFunc // nil until the agent has first accepted a ping
-	taken    bool               // the agent's latest answer was that it serves another coordinator
+	taken    bool               // the agent has left this coordinator for another; the node is then also lost
 	lastPing control.PingReply
 	mountEnd string            // see group.recordMountEnd
 	state    control.NodeState // what a relaunched agent must know
@@ -82,7 +82,20 @@ func (n *node) markLost() {
 	})
 }
 
-func (n *node) markTaken() { n.update(func() { n.taken = true }) }
+// markTaken records that the agent has refused a request because it serves another coordinator. The node is then lost
+// to this one, which the pings would take seconds to conclude.
+func (n *node) markTaken() {
+	n.update(func() {
+		// An agent that has never served this coordinator may just be loyal to the previous one. If that counted, a
+		// successor and the coordinator that it replaces could each leave the job to the other.
+		if n.lose == nil {
+			return
+		}
+		n.lose()
+		n.contact = nil
+		n.taken = true
+	})
+}
 
 func (n *node) isTaken() (taken bool) {
 	n.update(func() { taken = n.taken })

@@ -1,6 +1,7 @@
 package launch
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -153,7 +154,7 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 
 	// The other agents watch this coordinator as they did the first, so that the next candidate follows if it dies.
 	var err error
-	g.livenessPort, err = control.OpenLivenessPort(g.ctx, p.Loopback, p.Interface)
+	g.livenessPort, err = control.OpenLivenessPort(g.leading, p.Loopback, p.Interface)
 	if err != nil {
 		return false
 	}
@@ -184,19 +185,25 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 	g.log.Printf("'benchfs run' is gone; %s continues with stage-out. If it does not finish, %s",
 		p.Node, t.Salvage.Repeat)
 
+	// The replacements of lost instances are waiting for this job to end. No successor can tell which instances the
+	// scheduler has given up, so every lost node counts as gone, as it has in the count above.
+	if p.Host != "" {
+		g.voters.Store(t.Voters)
+		g.watchQuorum(func(int) bool { return true }, g.findVoters)
+	}
+
 	// This cannot use the agent's context, which ends when g.stop reaches this very node.
 	ctx := context.Background()
 	s := newFinalizer(g, t.StageOut)
 
 	// The coordinator's death has sent SIGTERM to the command, so its tasks get the grace period, as after any
 	// termination.
-	waitCtx, endWait := context.WithCancel(ctx)
-	servers := g.listServers()
-	open := sync.OnceValues(func() (*outputs, error) { return g.takeOverOutputs(ctx, t, p) })
+	waitCtx, endWait := context.WithCancel(g.usable)
+	open := sync.OnceValues(func() (*outputs, error) { return g.takeOverOutputs(g.usable, t, p) })
 	served := make(chan struct{})
 	var release sync.WaitGroup
 	release.Go(func() {
-		fsys, err := releaseWaiters(waitCtx, t, servers, g.clientAuth)
+		fsys, err := g.releaseWaiters(waitCtx, t)
 		if err != nil && waitCtx.Err() == nil {
 			g.log.Printf("cannot tell 'benchfs drain wait' that the job is ending: %v", err)
 		}
@@ -232,6 +239,10 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 
 	// Closing its client can take as long as an election, so this wait comes after all that is urgent.
 	release.Wait()
+	if errors.Is(err, errReplaced) || g.isReplaced() {
+		g.resign()
+		return false
+	}
 	if salvageable {
 		err = describeIncomplete(err, t.Salvage, hasLostDestination)
 	}
@@ -247,13 +258,23 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 	return true
 }
 
+// findVoters is recordVoters for a coordinator that may have no client yet.
+func (g *group) findVoters(ctx context.Context) bool {
+	fsys, err := g.dial(ctx)
+	if err != nil {
+		return false
+	}
+	defer control.CloseClient(fsys)
+	return g.recordVoters(ctx, fsys)
+}
+
 // releaseWaiters keeps 'benchfs drain wait' from using up the grace period. It has a client of its own, since a
 // cluster that is still electing a leader must not delay the wait for the other programs. It returns that, if any.
-func releaseWaiters(ctx context.Context, t *control.Takeover, servers []string, files auth.Files) (*client.FS, error) {
+func (g *group) releaseWaiters(ctx context.Context, t *control.Takeover) (*client.FS, error) {
 	if !slices.ContainsFunc(t.StageOut, func(s stage.Spec) bool { return s.Drain }) {
 		return nil, nil
 	}
-	fsys, err := control.DialCluster(ctx, servers, files)
+	fsys, err := g.dial(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -283,7 +304,7 @@ func (g *group) takeOverOutputs(ctx context.Context, t *control.Takeover, p cont
 		return nil, unsaved
 	}
 	if err := g.connect(ctx); err != nil {
-		return nil, err
+		return nil, cmp.Or(context.Cause(ctx), err)
 	}
 
 	// This fails if the job has been requeued meanwhile, whose newer state must not be replaced by this one.

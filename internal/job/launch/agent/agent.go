@@ -422,7 +422,7 @@ func (a *agent) routes() http.Handler {
 		// the nodes from which its successor is saving the results. A ping has its own check, which can admit it.
 		sender := r.Header.Get(control.CoordinatorHeader)
 		if sender != "" && r.URL.Path != string(control.MethodPing) && !a.coordinator.Serves(sender) {
-			http.Error(w, control.ErrOtherCoordinator.Error(), http.StatusConflict)
+			control.Refuse(w, control.ErrOtherCoordinator)
 			return
 		}
 		mux.ServeHTTP(w, r)

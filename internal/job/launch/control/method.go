@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -73,11 +74,21 @@ func (m Method[In, Out]) Handle(mux *http.ServeMux, f func(context.Context, In) 
 	mux.HandleFunc("POST "+string(m), func(w http.ResponseWriter, r *http.Request) {
 		out, err := serve(r)
 		if err != nil {
-			http.Error(w, err.Error(), http.StatusInternalServerError)
+			Refuse(w, err)
 			return
 		}
 		_ = json.NewEncoder(w).Encode(out) // on failure, the coordinator sees a truncated response
 	})
+}
+
+// Refuse answers a request with err. [Method.Post] returns that as a [RefusedError], and keeps the identity of
+// [ErrOtherCoordinator].
+func Refuse(w http.ResponseWriter, err error) {
+	status := http.StatusInternalServerError
+	if errors.Is(err, ErrOtherCoordinator) {
+		status = http.StatusConflict
+	}
+	http.Error(w, err.Error(), status)
 }
 
 // Peer is a process that serves methods: an agent, or the rendezvous server of rank 0.
@@ -93,7 +104,8 @@ type Peer struct {
 const CoordinatorHeader = "Benchfs-Coordinator"
 
 // ErrOtherCoordinator means that an agent has refused a request, because its node belongs to another coordinator.
-const ErrOtherCoordinator RefusedError = "the agent has another coordinator"
+// It wraps a [RefusedError].
+var ErrOtherCoordinator = fmt.Errorf("%w", RefusedError("the agent has another coordinator"))
 
 // Post makes one attempt at a request. It returns a [RefusedError] if the peer's handler has failed. After any other
 // error, the request may or may not have been served.
@@ -131,6 +143,9 @@ func (p Peer) send(ctx context.Context, path string, body io.Reader) (io.ReadClo
 	if resp.StatusCode != http.StatusOK {
 		defer resp.Body.Close()
 		text, _ := io.ReadAll(resp.Body) // a partial message is still useful
+		if resp.StatusCode == http.StatusConflict {
+			return nil, ErrOtherCoordinator
+		}
 		return nil, RefusedError(strings.TrimSpace(string(text)))
 	}
 	return resp.Body, nil

@@ -83,7 +83,7 @@ var errRank0Lost = errors.New(
 // participate returns the job's outcome, once the command and the agents have ended. contact ends when rank 0 is gone.
 func (a *participant) participate(contact context.Context, exchange exchangeFunc) outcome {
 	var tasks sync.WaitGroup
-	ctx, release := context.WithCancelCause(context.Background())
+	ctx, release := context.WithCancel(context.Background())
 	tasks.Go(func() { a.superviseCommand(ctx) })
 	terminate := sync.OnceFunc(func() { close(a.terminate) })
 
@@ -120,13 +120,11 @@ func (a *participant) participate(contact context.Context, exchange exchangeFunc
 
 	// A container or a Slurm task ends with this process. So it must outlast the agent, which may have to stage out.
 	terminate()
+	release()
+	tasks.Wait()
 	if last.Outcome != nil {
-		release(nil)
-		tasks.Wait()
 		return *last.Outcome
 	}
-	release(errRank0Lost)
-	tasks.Wait()
 	result := outcome{Code: process.ExitInterrupted, Reason: errRank0Lost.Error()}
 	if _, err := os.Stat(nodeDir); err == nil && last.Run != nil {
 		result.Reason += "\nIf stage-out has not finished, " + last.Run.Salvage
@@ -134,8 +132,8 @@ func (a *participant) participate(contact context.Context, exchange exchangeFunc
 	return result
 }
 
-// runAgent starts an agent, and returns when it has ended. The end of ctx releases one that has never had a
-// coordinator.
+// runAgent starts an agent, and returns when it has ended. ctx ends when rank 0 no longer coordinates the job, because
+// it has announced the outcome or is gone. That releases an agent that has never had a coordinator.
 func (a *participant) runAgent(ctx context.Context, number int, p control.Plan) {
 	h, l, err := spawn.StartLauncher(ctx, exec.Command(a.config.Program, "agent"), p)
 	r := launchResult{Number: number, Hello: h, Interrupted: errors.As(err, new(spawn.InterruptedError))}
@@ -149,9 +147,7 @@ func (a *participant) runAgent(ctx context.Context, number int, p control.Plan) 
 	defer l.Close(spawn.LauncherTimeout)
 	unregister := context.AfterFunc(ctx, func() {
 		// The agent does not look at the rendezvous, and would wait for a replaced rank 0 until the outage timeout.
-		if context.Cause(ctx) == errRank0Lost {
-			l.ReportLostCoordinator()
-		}
+		l.ReportLostCoordinator()
 		l.Release()
 	})
 	defer unregister()
