@@ -26,7 +26,7 @@ const (
 )
 
 // attach makes this process the coordinator of n's agent. ctx bounds only the wait for the first response. The
-// pings continue until the group is closed, even after an error.
+// pings continue until this coordinator resigns or closes the group, even after an error.
 func (g *group) attach(ctx context.Context, n *node) error {
 	err := g.ping(ctx, n)
 	g.watchers.Go(func() { g.watch(n) })
@@ -178,7 +178,7 @@ var errQuorumGone = errors.New("half or more of the metadata members are gone fo
 
 // watchQuorum gives up the cluster once its quorum cannot return. Each step of the job's end would otherwise wait for a
 // leader until its own timeout, while the replacements of the lost nodes are idle. isGone reports whether the instance
-// of a rank is, and refresh is like recordVoters.
+// of a rank counts as gone. refresh must update g.voters if a leader responds, and report whether one has.
 //
 // Only calls to the cluster are cut short. A round that has its record is still completed at the destination, and the
 // last round fails as it would have after the timeouts, so the nodes keep their data.

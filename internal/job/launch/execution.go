@@ -225,16 +225,13 @@ func (e *execution) finish(ctx, waiting context.Context, s *finalizer, record jo
 	// The data stays if another attempt could save more, and after a salvage run that was not asked to save anything.
 	onlyInspects := j.Salvage != "" && len(j.StageOut) == 0
 	e.update(func(l *lifecycle) { g.isInterrupted = l.asksForRestart(i) })
-
-	// Once the results have been left to a successor, that holds even if its agents have come back meanwhile.
-	hasLeftResults := errors.Is(stageErr, errReplaced)
-	if hasLeftResults || g.isReplaced() {
+	if g.mustResign(salvageable, stageErr) {
 		i.lostNode = true
 		e.leaveToSuccessor(ctx)
 	} else {
 		err = errors.Join(err, g.stop(salvageable || onlyInspects))
 	}
-	if hasLeftResults && !i.hasRival {
+	if errors.Is(stageErr, errReplaced) && !i.hasRival {
 		stageErr = fmt.Errorf("%w. If that node has not finished the stage-out, %s", stageErr, e.salvage.Repeat)
 	} else if salvageable {
 		stageErr = describeIncomplete(stageErr, e.salvage, i.lostDestination)
@@ -251,11 +248,12 @@ func (e *execution) leaveToSuccessor(ctx context.Context) {
 	g := e.outputs.g
 	g.resign()
 
-	// An instance outlasts its own agent in any case. It must announce the job's outcome first, because only then does
-	// that agent stop waiting for silent coordinators until the outage timeout.
+	// An instance waits for its own agent in any case, after it has announced the job's outcome. That announcement also
+	// shortens the agent's wait for a successor that falls silent, so a wait here must not delay it.
 	if e.job.instances != nil {
 		e.job.leavesAgent = true
 		return
 	}
-	g.awaitAgents(ctx)
+	g.log.Print("waiting until the nodes have finished the job")
+	g.awaitAgents(ctx, e.job.Outage)
 }

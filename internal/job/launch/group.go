@@ -43,7 +43,7 @@ type group struct {
 	wereRunning []string          // set by start: the IDs of the nodes whose daemons it has found running
 	choices     choices           // set by start, for a job
 
-	ctx          context.Context // of the fetchers and Slurm's steps; canceled by close
+	ctx          context.Context // of all background work and of Slurm's steps; canceled by close
 	cancel       context.CancelFunc
 	leading      context.Context // of the liveness port and the pings; canceled by resign too
 	stopLeading  context.CancelFunc

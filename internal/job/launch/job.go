@@ -130,8 +130,8 @@ func (j *Job) coordinate(ctx context.Context, signals chan os.Signal) (code int,
 		return 0, err
 	}
 
-	// The liveness port must exist before the first ping, which announces it. It is closed only by the deferred call,
-	// after the nodes were stopped, because agents take its end for the death of this process.
+	// The liveness port must exist before the first ping, which announces it. Agents take its end for the death of this
+	// process. So unless the coordinator resigns, only the deferred call closes it, after the nodes were stopped.
 	g := newGroup(secretFile, credentials, log.New(j.Log, "benchfs: ", 0))
 	defer g.close()
 	g.livenessPort, err = control.OpenLivenessPort(g.leading, j.Allocation.IsLocal(), j.Allocation.Interface)
@@ -357,7 +357,9 @@ func (j *Job) setUp(ctx context.Context, o *outputs, p control.Plan, salvage con
 	if len(j.StageOut) > 0 {
 		t = &control.Takeover{
 			StageOut: j.StageOut, LogFile: findLogFile(), Salvage: salvage, AttachRequests: j.AttachRequests,
-			Voters: g.voters.Load(),
+		}
+		if voters := g.voters.Load(); voters != nil {
+			t.Voters = *voters
 		}
 		for _, n := range g.nodes {
 			t.Agents = append(t.Agents, n.Hello)

@@ -86,7 +86,7 @@ func (n *node) markLost() {
 // to this one, which the pings would take seconds to conclude.
 func (n *node) markTaken() {
 	n.update(func() {
-		// An agent that has never served this coordinator may just be loyal to the previous one. If that counted, a
+		// An agent that has never served this coordinator may still be serving the previous one. If that counted, a
 		// successor and the coordinator that it replaces could each leave the job to the other.
 		if n.lose == nil {
 			return

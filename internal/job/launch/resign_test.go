@@ -50,22 +50,41 @@ func TestOnlyFormerAgentsCountAsTaken(t *testing.T) {
 	}
 }
 
-func TestResignedCoordinatorOnlyWaits(t *testing.T) {
+func TestResignedCoordinatorAwaitsAgents(t *testing.T) {
+	const outage, exit = 10 * time.Minute, time.Hour
+	for name, tt := range map[string]struct{ silentFrom, silentUntil, want time.Duration }{
+		"short outage":       {time.Minute, 5 * time.Minute, exit},
+		"host vanishes":      {time.Minute, 2 * exit, time.Minute + outage},
+		"has never returned": {0, 2 * exit, control.LostAfter},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			a := &fakeAgent{}
+			g := attachFakes(t, a)
+			a.down.Store(tt.silentFrom == 0)
+			time.AfterFunc(tt.silentFrom, func() { a.down.Store(true) })
+			time.AfterFunc(tt.silentUntil, func() { a.down.Store(false) })
+			time.AfterFunc(exit, func() { a.exited.Store(true) })
+
+			start := time.Now()
+			g.resign()
+			g.awaitAgents(t.Context(), outage)
+			if waited := time.Since(start); (waited - tt.want).Abs() > control.LostAfter {
+				t.Errorf("%s: waited %v, want about %v", name, waited, tt.want)
+			}
+		})
+	}
+}
+
+func TestReplacedCoordinatorLaunchesNoAgent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		own, silent := &fakeAgent{}, &fakeAgent{}
-		g := attachFakes(t, own, silent)
-		g.nodes[0].relaunch = func(context.Context) error {
+		a := &fakeAgent{}
+		n := attachFakes(t, a).nodes[0]
+		n.relaunch = func(context.Context) error {
 			t.Error("an agent that the successor has stopped was launched again")
 			return nil
 		}
-		silent.down.Store(true)
-		time.AfterFunc(time.Hour, func() { own.exited.Store(true) })
-
-		start := time.Now()
-		g.resign()
-		g.awaitAgents(t.Context())
-		if waited := time.Since(start); waited < time.Hour || waited > time.Hour+time.Minute {
-			t.Errorf("waited %v for an agent that has exited after an hour", waited)
-		}
+		n.markTaken()
+		a.exited.Store(true)
+		time.Sleep(time.Minute)
 	})
 }

@@ -185,10 +185,11 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 	g.log.Printf("'benchfs run' is gone; %s continues with stage-out. If it does not finish, %s",
 		p.Node, t.Salvage.Repeat)
 
-	// The replacements of lost instances are waiting for this job to end. No successor can tell which instances the
-	// scheduler has given up, so every lost node counts as gone, as it has in the count above.
-	if p.Host != "" {
-		g.voters.Store(t.Voters)
+	// The replacements of lost instances may be waiting for this job to end. No successor can tell which instances the
+	// scheduler has given up, so every lost node counts as gone, as it has in the count above. One that would have
+	// returned after a short outage thus costs a salvage run.
+	if p.Host != "" && t.Voters != nil {
+		g.voters.Store(&t.Voters)
 		g.watchQuorum(func(int) bool { return true }, g.findVoters)
 	}
 
@@ -239,7 +240,10 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 
 	// Closing its client can take as long as an election, so this wait comes after all that is urgent.
 	release.Wait()
-	if errors.Is(err, errReplaced) || g.isReplaced() {
+	if g.mustResign(salvageable, err) {
+		if !errors.Is(err, errReplaced) {
+			g.log.Print(err)
+		}
 		g.resign()
 		return false
 	}
@@ -260,7 +264,7 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 
 // findVoters is recordVoters for a coordinator that may have no client yet.
 func (g *group) findVoters(ctx context.Context) bool {
-	fsys, err := g.dial(ctx)
+	fsys, err := control.DialCluster(ctx, g.listServers(), g.clientAuth)
 	if err != nil {
 		return false
 	}

@@ -418,11 +418,11 @@ func (a *agent) routes() http.Handler {
 			return
 		}
 
-		// A coordinator that has been replaced during an outage still ends the job when it returns. It must not stop
+		// A coordinator that has been replaced during an outage does not know that when it returns. It must not change
 		// the nodes from which its successor is saving the results. A ping has its own check, which can admit it.
 		sender := r.Header.Get(control.CoordinatorHeader)
 		if sender != "" && r.URL.Path != string(control.MethodPing) && !a.coordinator.Serves(sender) {
-			control.Refuse(w, control.ErrOtherCoordinator)
+			control.WriteError(w, control.ErrOtherCoordinator)
 			return
 		}
 		mux.ServeHTTP(w, r)

@@ -74,16 +74,16 @@ func (m Method[In, Out]) Handle(mux *http.ServeMux, f func(context.Context, In) 
 	mux.HandleFunc("POST "+string(m), func(w http.ResponseWriter, r *http.Request) {
 		out, err := serve(r)
 		if err != nil {
-			Refuse(w, err)
+			WriteError(w, err)
 			return
 		}
 		_ = json.NewEncoder(w).Encode(out) // on failure, the coordinator sees a truncated response
 	})
 }
 
-// Refuse answers a request with err. [Method.Post] returns that as a [RefusedError], and keeps the identity of
-// [ErrOtherCoordinator].
-func Refuse(w http.ResponseWriter, err error) {
+// WriteError responds to a request with err. [Method.Post] returns that as a [RefusedError], and keeps the identity
+// of [ErrOtherCoordinator].
+func WriteError(w http.ResponseWriter, err error) {
 	status := http.StatusInternalServerError
 	if errors.Is(err, ErrOtherCoordinator) {
 		status = http.StatusConflict
@@ -104,7 +104,7 @@ type Peer struct {
 const CoordinatorHeader = "Benchfs-Coordinator"
 
 // ErrOtherCoordinator means that an agent has refused a request, because its node belongs to another coordinator.
-// It wraps a [RefusedError].
+// It wraps a [RefusedError], so that it does not equal another error with the same text.
 var ErrOtherCoordinator = fmt.Errorf("%w", RefusedError("the agent has another coordinator"))
 
 // Post makes one attempt at a request. It returns a [RefusedError] if the peer's handler has failed. After any other

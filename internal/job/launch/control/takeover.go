@@ -21,7 +21,7 @@ type Takeover struct {
 	AttachRequests int // see Job
 
 	// Voters names the nodes that replicated the metadata at the job's start. It is nil if that is unknown.
-	Voters *[]string
+	Voters []string
 
 	// Unseen has, by node, the indexes in StageOut of the directories that the node does not share with the
 	// coordinator. It would write those results to its own disk, where the user would not look.

@@ -146,7 +146,8 @@ func (a *participant) runAgent(ctx context.Context, number int, p control.Plan) 
 	}
 	defer l.Close(spawn.LauncherTimeout)
 	unregister := context.AfterFunc(ctx, func() {
-		// The agent does not look at the rendezvous, and would wait for a replaced rank 0 until the outage timeout.
+		// Usually the agent has been stopped by now. If not, it would wait until the outage timeout for a replaced rank
+		// 0, or for a silent successor, since it does not look at the rendezvous.
 		l.ReportLostCoordinator()
 		l.Release()
 	})
