@@ -582,23 +582,50 @@ func TestRunPerNodeSuccessorWithoutQuorum(t *testing.T) {
 	tier.Require(t, tier.Long)
 	j := newPerNodeJobWithSpares(t, 2)
 
-	// The commands ignore the termination, so the successor is still waiting for them when the second host fails.
-	line := byDirectory + "--grace 20s " + strings.Replace(saveOnce, "sleep 600", `trap "" TERM; sleep 600`, 1)
-	j.awaitOutput("started", j.startAll(line)...)
+	// The successor has something to save, and is slow at that, so the second host fails during its last round.
+	const saveAtEnd = `trap "echo last >last; exit" TERM; sleep 600 & wait $!`
+	line := byDirectory + strings.Replace(saveOnce, "sleep 600", saveAtEnd, 1)
+	const slow = "export BENCHFS_FAILPOINTS='stage.write.before=sleep(8s)'; "
+	j.awaitOutput("started", j.start(0, 0, line), j.start(1, 1, slow+line), j.start(2, 2, slow+line))
 	mustSucceed(t, j.Hosts[0].PowerOff())
 	next := []int{j.start(3, 0, line)}
 	j.awaitOutput("rank1 continues with stage-out", 1)
+	j.awaitOutput("0 of 1 files", 1)
 
 	mustSucceed(t, j.Hosts[2].PowerOff())
 	start := time.Now()
 	next = append(next, j.start(4, 2, line))
 	j.expectExit(interrupted, "gone for good", 1)
-	if elapsed := time.Since(start); elapsed > time.Minute {
+	if elapsed := time.Since(start); elapsed > 90*time.Second {
 		t.Errorf("rank 1 has ended after %v", elapsed)
 	}
 
 	j.expectExit(0, "", append(next, j.start(1, 1, line))...)
 	j.expectSaved(0, 1, 2)
+}
+
+// As above, but the second node is only cut off for long enough to count as lost. The successor must wait for it.
+func TestRunPerNodeSuccessorRidesOutOutage(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newPerNodeJob(t)
+
+	// The commands of ranks 1 and 2 outlast the termination, so the outage begins before the stage-out.
+	const line = byDirectory + `--outage-timeout 15s --grace 20s --replicas 3 --stage-out out -- sh -ec 'trap "" TERM
+		echo saved | dd of=$BENCHFS_MOUNT/$NODE_RANK conv=fsync status=none
+		mkdir $BENCHFS_MOUNT/later$NODE_RANK; sync $BENCHFS_MOUNT; echo started; sleep 600'`
+	j.awaitOutput("started", j.startAll(line)...)
+	mustSucceed(t, j.Hosts[0].PowerOff())
+	j.awaitOutput("rank1 continues with stage-out", 1)
+
+	mustSucceed(t, j.Hosts[2].Unplug())
+	time.Sleep(17 * time.Second)
+	mustSucceed(t, j.Hosts[2].Plug())
+	j.expectExit(interrupted, "", 1, 2)
+	if log := j.readLog(1); strings.Contains(log, "gone for good") {
+		t.Error("the successor has given up the cluster")
+	}
+	j.expectSaved(0, 1, 2)
+	mustSucceed(t, j.Hosts[0].Reset())
 }
 
 // The host of rank 0 fails, and the scheduler ends the job. The other nodes must save the results before its SIGKILL.

@@ -112,3 +112,19 @@ func TestReplacedLauncherAwaitsItsSuccessor(t *testing.T) {
 		j.expect("out/"+h.Name, "saved")
 	}
 }
+
+// The successor vanishes just as the launcher has left the job to it. The two other nodes have all data, and one of
+// them must save it, although the third still serves the successor until its outage timeout.
+func TestSuccessorVanishesAfterLauncherHasResigned(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := startHostsJob(t, "--outage-timeout 15s --grace 2m --replicas 3 --stage-out out")
+	j.on(0, "printf saved | dd conv=fsync status=none of=h1")
+	j.on(2, "(until [ -e ~/end ]; do sleep 0.05; done) >~/writer 2>&1 3>open &")
+	interruptTakeover(t, j.site, "h1", func() { j.awaitOutput("h2 continues with stage-out") })
+
+	mustSucceed(t, hosts.WriteFile(j.dir+"/end", ""))
+	j.awaitOutput("leaving the results to that node")
+	mustSucceed(t, j.site.Hosts[1].PowerOff())
+	j.end(interrupted)
+	j.expect("out/h1", "saved")
+}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/http"
 	"sync"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/job/launch/control"
 	"github.com/benchfs/benchfs/internal/job/launch/spawn"
@@ -30,6 +31,7 @@ type node struct {
 	mu       sync.Mutex
 	contact  context.Context    // canceled when the node is lost, and nil until it responds again
 	lose     context.CancelFunc // nil until the agent has first accepted a ping
+	lostAt   time.Time          // when contact was last cleared; zero if the agent has never responded
 	taken    bool               // the agent has left this coordinator for another; the node is then also lost
 	lastPing control.PingReply
 	mountEnd string            // see group.recordMountEnd
@@ -75,11 +77,20 @@ func (n *node) hasServed() (yes bool) {
 	return yes
 }
 
-func (n *node) markLost() {
-	n.update(func() {
+func (n *node) markLost() { n.update(n.dropContactLocked) }
+
+func (n *node) dropContactLocked() {
+	if n.contact != nil {
 		n.lose()
 		n.contact = nil
-	})
+		n.lostAt = time.Now()
+	}
+}
+
+// isLostFor reports whether the node has been lost for at least d. That holds for one that has never responded.
+func (n *node) isLostFor(d time.Duration) (yes bool) {
+	n.update(func() { yes = n.contact == nil && time.Since(n.lostAt) >= d })
+	return yes
 }
 
 // markTaken records that the agent has refused a request because it serves another coordinator. The node is then lost
@@ -91,8 +102,7 @@ func (n *node) markTaken() {
 		if n.lose == nil {
 			return
 		}
-		n.lose()
-		n.contact = nil
+		n.dropContactLocked()
 		n.taken = true
 	})
 }

@@ -27,6 +27,10 @@ import (
 	"github.com/benchfs/benchfs/internal/job/store"
 )
 
+// goneAfter is how long a successor among instances lets a lost node return before that node counts as gone. Together
+// with the time to notice the loss and to look for a leader, the replacements then wait for less than a minute.
+const goneAfter = 30 * time.Second
+
 // findUnseen sets t.Unseen. stagingDirs has those of the drains to directories, in order.
 func (g *group) findUnseen(t *control.Takeover, stagingDirs []string) error {
 	probes, remove := placeProbes(t.StageOut, stagingDirs)
@@ -186,11 +190,10 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 		p.Node, t.Salvage.Repeat)
 
 	// The replacements of lost instances may be waiting for this job to end. No successor can tell which instances the
-	// scheduler has given up, so every lost node counts as gone, as it has in the count above. One that would have
-	// returned after a short outage thus costs a salvage run.
+	// scheduler has given up, so only time can.
 	if p.Host != "" && t.Voters != nil {
 		g.voters.Store(&t.Voters)
-		g.watchQuorum(func(int) bool { return true }, g.findVoters)
+		g.watchQuorum(func(rank int) bool { return g.nodes[rank].isLostFor(goneAfter) }, g.findVoters)
 	}
 
 	// This cannot use the agent's context, which ends when g.stop reaches this very node.

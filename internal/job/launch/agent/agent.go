@@ -612,7 +612,8 @@ func (a *agent) followCoordinators(ctx, orphaned context.Context) {
 	defer cancel()
 	context.AfterFunc(orphaned, cancel)
 
-	for tried := false; ; {
+	var deadline time.Time // for this agent's attempts to take over; zero until the first
+	for {
 		// This returns at once in all rounds after orphaned has ended. A ping from before the loss may still be
 		// pending, and lead back here.
 		a.coordinator.AwaitLoss(untilOrphaned, a.plan.Outage)
@@ -634,7 +635,7 @@ func (a *agent) followCoordinators(ctx, orphaned context.Context) {
 
 		// An agent that is not a candidate must keep its daemon running for the one that is, so it waits until all
 		// have had their turn. A ping means that there is a new coordinator, which can be lost in its turn.
-		if tried || rank >= control.NumCandidates {
+		if rank >= control.NumCandidates {
 			if !a.coordinator.AwaitPing(ctx, control.TakeoverTimeout) {
 				return
 			}
@@ -642,13 +643,23 @@ func (a *agent) followCoordinators(ctx, orphaned context.Context) {
 		}
 
 		// Candidates that started together would each win some agents, and all give up. So each leaves those before
-		// it time to ping it.
-		if a.coordinator.AwaitPing(ctx, time.Duration(rank)*control.TakeoverDelay) {
+		// it time to ping it. One that has had its turn waits until all others have had theirs.
+		delay := time.Duration(rank) * control.TakeoverDelay
+		if !deadline.IsZero() {
+			delay += control.TakeoverTimeout
+		}
+		if a.coordinator.AwaitPing(ctx, delay) {
 			continue
 		}
 
-		// Each tries only once, so that rivals cannot keep each other, and the nodes, busy forever.
-		tried = true
+		// An agent that has refused this one may be serving a coordinator whose host has vanished, and notices that
+		// only after the outage timeout. It then needs this node for a majority, so this agent stays and tries again.
+		// The limit keeps rivals from occupying each other, and the nodes, forever.
+		if deadline.IsZero() {
+			deadline = time.Now().Add(a.plan.Outage + 2*control.TakeoverTimeout)
+		} else if time.Now().After(deadline) {
+			return
+		}
 
 		// AwaitPing also returns false if ctx has ended. The node has then been stopped, and there is no job to
 		// take over.
