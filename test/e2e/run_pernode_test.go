@@ -611,9 +611,9 @@ func TestRunPerNodeSuccessorRidesOutOutage(t *testing.T) {
 
 	// The commands of ranks 1 and 2 outlast the termination, so the outage begins before the stage-out.
 	const line = byDirectory + `--outage-timeout 15s --grace 20s --replicas 3 --stage-out out -- sh -ec 'trap "" TERM
-		echo saved | dd of=$BENCHFS_MOUNT/$NODE_RANK conv=fsync status=none
-		mkdir $BENCHFS_MOUNT/later$NODE_RANK; sync $BENCHFS_MOUNT; echo started; sleep 600'`
+		echo saved | dd of=$BENCHFS_MOUNT/$NODE_RANK conv=fsync status=none; echo started; sleep 600'`
 	j.awaitOutput("started", j.startAll(line)...)
+	time.Sleep(closeReportDelay)
 	mustSucceed(t, j.Hosts[0].PowerOff())
 	j.awaitOutput("rank1 continues with stage-out", 1)
 

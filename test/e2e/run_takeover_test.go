@@ -64,15 +64,15 @@ func TestKilledJobLeavesNoSSHToDeadHost(t *testing.T) {
 	j.await("ssh to exit", func() bool { return len(s.Hosts[0].Find(hosts.SSH)) == 0 })
 }
 
+// closeReportDelay is ample for a mount to report its closes, which it does at each timing.SessionTick. Until then
+// the loss of that mount makes even a synced file a suspect. No call of a program forces that report.
+const closeReportDelay = 3 * time.Second
+
 // interruptTakeover cuts off the first host until the second has taken over, which awaitTakeover must wait for. It then
 // suspends that successor, so that the caller can take its time, and brings the first host back. It returns when the
 // first node is in service again. name is that of a file with data on that node.
 func interruptTakeover(t *testing.T, s *hosts.Site, name string, awaitTakeover func()) {
-	// A mount reports closes in the background, and a file that it seems to have open may lack changes. This commits
-	// the queue that has them.
-	_, err := s.Hosts[0].Run(t.Context(), "cd $TMPDIR/fs; mkdir later; sync .")
-	mustSucceed(t, err)
-
+	time.Sleep(closeReportDelay)
 	s.Hosts[0].Signal(hosts.Any, syscall.SIGSTOP)
 	mustSucceed(t, s.Hosts[0].Unplug())
 	awaitTakeover()
@@ -84,7 +84,7 @@ func interruptTakeover(t *testing.T, s *hosts.Site, name string, awaitTakeover f
 	// a read only when that has happened, so the read comes first.
 	ctx, cancel := context.WithTimeout(t.Context(), 90*time.Second)
 	defer cancel()
-	_, err = s.Hosts[2].Run(ctx, `until cat $TMPDIR/fs/`+name+`; do sleep 0.2; done
+	_, err := s.Hosts[2].Run(ctx, `until cat $TMPDIR/fs/`+name+`; do sleep 0.2; done
 		export BENCHFS_SECRET_FILE=$(echo $SCRATCH/benchfs-*/secret-*)
 		server=$(pgrep -af '[b]enchfs mount' | grep -o -e '--server [^ ]*')
 		until benchfs cluster status $server | grep -E '^(rank0|h1) +up'; do sleep 0.2; done`)
