@@ -85,7 +85,7 @@ func (c *Consensus) startRaft() error {
 		return nil
 	default:
 	}
-	c.lease = newLeaderLease(c.cfg, c.replica.ClusterID, c.voters)
+	c.lease = c.newLeaderLease()
 	if err := c.newRaft(); err != nil {
 		return errors.Join(err, c.lease.Close())
 	}

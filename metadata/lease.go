@@ -27,6 +27,7 @@ type Transport interface {
 // therefore be elected within that duration of sending heartbeats that a quorum acknowledged.
 type leaderLease struct {
 	*overrideTransport
+	paced         *pacedTransport
 	progress      *followerProgress
 	addr          raft.ServerAddress
 	duration      time.Duration
@@ -46,23 +47,27 @@ type heartbeatAck struct {
 	lastIndex uint64    // last index in the follower's log
 }
 
-func newLeaderLease(cfg Config, cluster func() string, voters func() []raft.Server) *leaderLease {
+func (c *Consensus) newLeaderLease() *leaderLease {
+	cfg := c.cfg
 	t := cfg.Transport
 	if t == nil {
 		t = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-			Stream: newStreamLayer(cfg.Streams, raft.ServerID(cfg.Node.ID), cluster), Logger: newRaftLogger(cfg.Log),
-			MaxPool: 3, Timeout: 4 * cfg.Heartbeat,
+			Stream: newStreamLayer(cfg.Streams, raft.ServerID(cfg.Node.ID), c.replica.ClusterID),
+			Logger: newRaftLogger(cfg.Log), MaxPool: 3, Timeout: 4 * cfg.Heartbeat,
 			MaxRPCsInFlight: 1, // renewingConn cannot reconnect within a pipeline
 		})
 	}
-	progress := &followerProgress{voters: voters}
-	t = thriftyTransport{observedTransport{t, cfg.Zones}, progress}
+
+	// The two outer transports return late on purpose, which must not count as the follower's latency.
+	paced := newPacedTransport(observedTransport{t, cfg.Zones}, c.isReplicating)
+	progress := &followerProgress{voters: c.voters}
+	t = thriftyTransport{paced, progress}
 
 	// The lease must be shorter than the election timeout, which is Heartbeat, or withholding votes would delay
 	// each failover. It must be longer than the interval of Raft's heartbeats, which is a tenth to a fifth of that
 	// timeout, or it would lapse between them.
 	return &leaderLease{
-		overrideTransport: &overrideTransport{Transport: t}, progress: progress,
+		overrideTransport: &overrideTransport{Transport: t}, paced: paced, progress: progress,
 		addr: raft.ServerAddress(cfg.Node.Addr), duration: cfg.Heartbeat * 3 / 10, opened: time.Now(),
 	}
 }
@@ -91,8 +96,7 @@ func (l *leaderLease) AppendEntries(
 	// and promise nothing.
 	sent := time.Now()
 	err := l.overrideTransport.AppendEntries(id, addr, req, resp)
-	heartbeat := req.PrevLogEntry == 0 && len(req.Entries) == 0 && req.LeaderCommitIndex == 0
-	if err == nil && heartbeat && resp.Success {
+	if err == nil && isHeartbeat(req) && resp.Success {
 		l.recordAck(req.Term, id, heartbeatAck{sent, resp.LastLog})
 	}
 	return err
