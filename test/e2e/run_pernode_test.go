@@ -559,7 +559,7 @@ func TestRunPerNodeRank0ReturnsDuringTakeover(t *testing.T) {
 				echo saved | dd of=$BENCHFS_MOUNT/$NODE_RANK conv=fsync status=none; echo started
 				until [ -e end$NODE_RANK ]; do sleep 0.05; done'`
 			j.awaitOutput("started", j.startAll(line)...)
-			interruptTakeover(t, j.Site, "0", func() { j.awaitOutput("rank1 continues with stage-out", 1) })
+			interruptTakeover(t, j.Site, func() { j.awaitOutput("rank1 continues with stage-out", 1) })
 
 			mustSucceed(t, hosts.WriteFile(j.Home+"/end0", ""))
 			j.awaitOutput("leaving the results to that node", 0)

@@ -1,8 +1,8 @@
 package e2e
 
 import (
-	"context"
 	"os"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -69,9 +69,8 @@ func TestKilledJobLeavesNoSSHToDeadHost(t *testing.T) {
 const closeReportDelay = 3 * time.Second
 
 // interruptTakeover cuts off the first host until the second has taken over, which awaitTakeover must wait for. It then
-// suspends that successor, so that the caller can take its time, and brings the first host back. It returns when the
-// first node is in service again. name is that of a file with data on that node.
-func interruptTakeover(t *testing.T, s *hosts.Site, name string, awaitTakeover func()) {
+// suspends that successor, so that the caller can take its time, and brings the first host back.
+func interruptTakeover(t *testing.T, s *hosts.Site, awaitTakeover func()) {
 	time.Sleep(closeReportDelay)
 	s.Hosts[0].Signal(hosts.Any, syscall.SIGSTOP)
 	mustSucceed(t, s.Hosts[0].Unplug())
@@ -79,16 +78,6 @@ func interruptTakeover(t *testing.T, s *hosts.Site, name string, awaitTakeover f
 	s.Hosts[1].Signal(hosts.Agent, syscall.SIGSTOP)
 	mustSucceed(t, s.Hosts[0].Plug())
 	s.Hosts[0].Signal(hosts.Any, syscall.SIGCONT)
-
-	// The node counts as up at its first heartbeat, but stays so only if its metadata catches up at once. It can serve
-	// a read only when that has happened, so the read comes first.
-	ctx, cancel := context.WithTimeout(t.Context(), 90*time.Second)
-	defer cancel()
-	_, err := s.Hosts[2].Run(ctx, `until cat $TMPDIR/fs/`+name+`; do sleep 0.2; done
-		export BENCHFS_SECRET_FILE=$(echo $SCRATCH/benchfs-*/secret-*)
-		server=$(pgrep -af '[b]enchfs mount' | grep -o -e '--server [^ ]*')
-		until benchfs cluster status $server | grep -E '^(rank0|h1) +up'; do sleep 0.2; done`)
-	mustSucceed(t, err)
 }
 
 // A batch script ends with 'benchfs run', and its scheduler then kills the nodes. So a 'benchfs run' that has been
@@ -102,7 +91,7 @@ func TestReplacedLauncherAwaitsItsSuccessor(t *testing.T) {
 
 	// The successor waits for this writer.
 	j.on(2, "(until [ -e ~/end ]; do sleep 0.05; done) >open 2>&1 &")
-	interruptTakeover(t, j.site, "h1", func() { j.awaitOutput("h2 continues with stage-out") })
+	interruptTakeover(t, j.site, func() { j.awaitOutput("h2 continues with stage-out") })
 
 	mustSucceed(t, hosts.WriteFile(j.dir+"/end", ""))
 	j.awaitOutput("leaving the results to that node")
@@ -120,11 +109,30 @@ func TestSuccessorVanishesAfterLauncherHasResigned(t *testing.T) {
 	j := startHostsJob(t, "--outage-timeout 15s --grace 2m --replicas 3 --stage-out out")
 	j.on(0, "printf saved | dd conv=fsync status=none of=h1")
 	j.on(2, "(until [ -e ~/end ]; do sleep 0.05; done) >~/writer 2>&1 3>open &")
-	interruptTakeover(t, j.site, "h1", func() { j.awaitOutput("h2 continues with stage-out") })
+	interruptTakeover(t, j.site, func() { j.awaitOutput("h2 continues with stage-out") })
 
 	mustSucceed(t, hosts.WriteFile(j.dir+"/end", ""))
 	j.awaitOutput("leaving the results to that node")
 	mustSucceed(t, j.site.Hosts[1].PowerOff())
 	j.end(interrupted)
 	j.expect("out/h1", "saved")
+}
+
+// Agents learn of a vanished rank 0 at different times. Rank 2 gets no signal here, so it refuses rank 1 for half of
+// the outage timeout. Ranks 3 and 4 never take over, but must still be there when rank 1 tries again.
+func TestRefusedCandidateStillFindsMajority(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newPerNodeJobWithSpares(t, 2)
+	line := strings.Replace(byDirectory, "--nodes 3", "--nodes 5", 1) + `--outage-timeout 1m --replicas 2 \
+		--stage-out out -- sh -ec 'echo saved | dd of=$BENCHFS_MOUNT/$NODE_RANK conv=fsync status=none
+		echo started; exec sleep 600'`
+	j.awaitOutput("started", append(j.startAll(line), j.start(3, 3, line), j.start(4, 4, line))...)
+	time.Sleep(closeReportDelay)
+
+	mustSucceed(t, j.Hosts[0].PowerOff())
+	for _, rank := range []int{1, 3, 4} {
+		j.Hosts[rank].Signal(hosts.Coordinator, syscall.SIGTERM)
+	}
+	j.expectExit(interrupted, "", 1, 2, 3, 4)
+	j.expectSaved(0, 1, 2, 3, 4)
 }

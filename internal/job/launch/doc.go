@@ -50,7 +50,7 @@
 //   - A job's processes never write to the directory underneath the mount, where their output would be lost unnoticed.
 //     A dead mount stays in place until they have been killed.
 //   - An agent serves one coordinator at a time, and a new coordinator needs a majority of the agents. A coordinator
-//     that finds itself replaced stops no node (resign.go).
+//     that finds itself replaced stops no node, unless it has saved all results (resign.go).
 //   - A request that is retried is idempotent, also if it reaches the successor of the agent that first received it.
 //
 // # Outline of a job

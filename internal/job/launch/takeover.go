@@ -168,7 +168,7 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 
 	// Two coordinators must not stage out to the same destination, or finalize a job that is still running. An agent
 	// refuses the ping while it has another, so a single refusal makes this one step back.
-	err = visitAll(g.nodes, control.TakeoverDelay+control.PingInterval, g.attach)
+	err = visitAll(g.nodes, control.AttachTimeout, g.attach)
 
 	// Other errors are those of unreachable agents, which the count below deals with.
 	if errors.As(err, new(control.RefusedError)) {

@@ -642,21 +642,16 @@ func (a *agent) followCoordinators(ctx, orphaned context.Context) {
 			continue
 		}
 
-		// Candidates that started together would each win some agents, and all give up. So each leaves those before
-		// it time to ping it. One that has had its turn waits until all others have had theirs.
-		delay := time.Duration(rank) * control.TakeoverDelay
-		if !deadline.IsZero() {
-			delay += control.TakeoverTimeout
-		}
-		if a.coordinator.AwaitPing(ctx, delay) {
+		if a.coordinator.AwaitPing(ctx, control.DelayTurn(rank, !deadline.IsZero())) {
 			continue
 		}
 
 		// An agent that has refused this one may be serving a coordinator whose host has vanished, and notices that
 		// only after the outage timeout. It then needs this node for a majority, so this agent stays and tries again.
-		// The limit keeps rivals from occupying each other, and the nodes, forever.
+		// The limit keeps rivals from occupying each other, and the nodes, forever. It leaves time for one more attempt
+		// after the outage timeout of an agent that has only begun to count.
 		if deadline.IsZero() {
-			deadline = time.Now().Add(a.plan.Outage + 2*control.TakeoverTimeout)
+			deadline = time.Now().Add(a.plan.Outage + control.TakeoverTimeout)
 		} else if time.Now().After(deadline) {
 			return
 		}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
@@ -40,9 +41,27 @@ const (
 	// loss, and all turns must fit well into the time before Slurm's SIGKILL.
 	NumCandidates = 3
 	TakeoverDelay = PingTimeout + PingInterval
-	// TakeoverTimeout is how long the others wait for that.
-	TakeoverTimeout = (NumCandidates + 1) * TakeoverDelay
+
+	// AttachTimeout is how long a candidate waits for the agents to admit it.
+	AttachTimeout = TakeoverDelay + PingInterval
+
+	// TakeoverTimeout is how long an agent that is no candidate waits for one. It must exceed the longest pause between
+	// two attempts of a candidate, or a candidate that was refused would come back to find no majority. That pause is
+	// AttachTimeout and the longest result of [DelayTurn], and one more TakeoverDelay is the margin.
+	TakeoverTimeout = AttachTimeout + 2*NumCandidates*TakeoverDelay
 )
+
+// DelayTurn returns how long a candidate waits after the loss of a coordinator before it tries to take over. rank is a
+// result of [Takeover.FindRank] below NumCandidates.
+//
+// Candidates that started together would each win some agents, and all give up. So each leaves those before it time to
+// ping it. One that has already tried waits until all others have had their first turn.
+func DelayTurn(rank int, hasTried bool) time.Duration {
+	if hasTried {
+		rank += NumCandidates
+	}
+	return time.Duration(rank) * TakeoverDelay
+}
 
 // SelectOutputs returns the outputs that a node can save, and an error about the others if there are any.
 func (t *Takeover) SelectOutputs(node string) (specs []stage.Spec, err error) {
