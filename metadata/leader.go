@@ -46,7 +46,6 @@ func (c *Consensus) watchLeadership() {
 			// Raft drops notifications that are not read in time, so two elections may arrive without the loss
 			// between them.
 			c.endLeadership()
-			c.lease.paced.changed.broadcast()
 			if isLeader {
 				c.beginLeadership()
 			}

@@ -27,7 +27,6 @@ type Transport interface {
 // therefore be elected within that duration of sending heartbeats that a quorum acknowledged.
 type leaderLease struct {
 	*overrideTransport
-	paced         *pacedTransport
 	progress      *followerProgress
 	addr          raft.ServerAddress
 	duration      time.Duration
@@ -59,15 +58,16 @@ func (c *Consensus) newLeaderLease() *leaderLease {
 	}
 
 	// The two outer transports return late on purpose, which must not count as the follower's latency.
-	paced := newPacedTransport(observedTransport{t, cfg.Zones}, c.isReplicating)
+	t = observedTransport{t, cfg.Zones}
+	t = &pacedTransport{Transport: t, mayHold: c.mayHoldAppend, responses: map[raft.ServerID]uint64{}}
 	progress := &followerProgress{voters: c.voters}
-	t = thriftyTransport{paced, progress}
+	t = thriftyTransport{t, progress}
 
 	// The lease must be shorter than the election timeout, which is Heartbeat, or withholding votes would delay
 	// each failover. It must be longer than the interval of Raft's heartbeats, which is a tenth to a fifth of that
 	// timeout, or it would lapse between them.
 	return &leaderLease{
-		overrideTransport: &overrideTransport{Transport: t}, paced: paced, progress: progress,
+		overrideTransport: &overrideTransport{Transport: t}, progress: progress,
 		addr: raft.ServerAddress(cfg.Node.Addr), duration: cfg.Heartbeat * 3 / 10, opened: time.Now(),
 	}
 }

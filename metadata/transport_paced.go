@@ -11,23 +11,21 @@ import (
 //
 // hashicorp/raft doubles its pause after each failed append, up to 10 s, and a successful heartbeat does not end that
 // pause. A follower that returns from a long outage would get its log that much later, and could not serve until then.
-// So this transport reports a failure only once the follower is back, and Raft never counts a second one. It sees only
-// a late error, so safety does not depend on this. etcd's Raft likewise resumes at the response to a heartbeat.
+// So this transport holds the failure until the follower is back, and a whole outage counts as one failure. Raft sees
+// only a late error, so safety does not depend on this. etcd's Raft likewise resumes at the response to a heartbeat.
+//
+// The cost is that a single failure is retried after up to a fifth of Config.Heartbeat, instead of 10 ms. The pause
+// still grows while snapshots fail, or while a follower responds to heartbeats only.
 type pacedTransport struct {
 	Transport
 
-	// isReplicating reports whether this node is still the leader of term, and id is still a member.
-	isReplicating func(term uint64, id raft.ServerID) bool
+	// mayHold reports whether a failed append of that term to follower id may be held, and for how long at most.
+	mayHold func(term uint64, id raft.ServerID) (until <-chan struct{}, ok bool)
 
-	// changed is broadcast after each heartbeat, successful or not, and when the leadership ends.
-	changed signal
+	heartbeatEnded signal // broadcast after each heartbeat to any follower, successful or not
 
 	mu        sync.Mutex
 	responses map[raft.ServerID]uint64 // the number of heartbeats to which each follower has responded
-}
-
-func newPacedTransport(t Transport, isReplicating func(term uint64, id raft.ServerID) bool) *pacedTransport {
-	return &pacedTransport{Transport: t, isReplicating: isReplicating, responses: map[raft.ServerID]uint64{}}
 }
 
 // AppendEntries implements [raft.Transport].
@@ -49,23 +47,25 @@ func (t *pacedTransport) AppendEntries(
 		t.responses[id]++
 		t.mu.Unlock()
 	}
-	t.changed.broadcast()
+	t.heartbeatEnded.broadcast()
 	return err
 }
 
-// awaitResponse returns when follower id has responded to another heartbeat, or no longer gets the log of term.
-//
-// The second condition must not be missed. Raft sends a follower heartbeats for as long as this call blocks, even after
-// the node has stepped down, and its shutdown waits for this call. A leadership transfer to id would wait too, but Raft
-// chooses the follower with the longest log, and one commit without id rules it out.
+// awaitResponse returns when follower id has responded to another heartbeat, or mayHold ends the wait. Raft keeps
+// sending heartbeats to id for as long as this call blocks, so mayHold is asked again and again.
 func (t *pacedTransport) awaitResponse(term uint64, id raft.ServerID) {
 	before := t.countResponses(id)
 	for {
-		changed := t.changed.next()
-		if t.countResponses(id) > before || !t.isReplicating(term, id) {
+		heartbeatEnded := t.heartbeatEnded.next()
+		until, ok := t.mayHold(term, id)
+		if !ok || t.countResponses(id) > before {
 			return
 		}
-		<-changed
+		select {
+		case <-heartbeatEnded:
+		case <-until:
+			return
+		}
 	}
 }
 
@@ -80,9 +80,21 @@ func isHeartbeat(req *raft.AppendEntriesRequest) bool {
 	return req.PrevLogEntry == 0 && len(req.Entries) == 0 && req.LeaderCommitIndex == 0
 }
 
-// isReplicating implements the field of [pacedTransport].
-func (c *Consensus) isReplicating(term uint64, id raft.ServerID) bool {
-	// The list is empty until c.raft is set, so it is checked first.
+// mayHoldAppend implements mayHold of [pacedTransport].
+func (c *Consensus) mayHoldAppend(term uint64, id raft.ServerID) (until <-chan struct{}, ok bool) {
+	// A held append would delay Raft's shutdown. It would also keep a former leader sending heartbeats, and those
+	// prevent an election.
+	l := c.leadership.Load()
+	if l == nil || l.term != term {
+		return nil, false
+	}
+
+	// A leadership transfer may queue a request behind the held append, even after the transfer has timed out. Raft
+	// refuses all commands until that request is taken.
+	l.mu.Lock()
+	hasTriedTransfer := l.transferring
+	l.mu.Unlock()
+
 	isMember := slices.ContainsFunc(c.servers(), func(s raft.Server) bool { return s.ID == id })
-	return isMember && c.raft.State() == raft.Leader && c.raft.CurrentTerm() == term
+	return l.ctx.Done(), isMember && !hasTriedTransfer
 }

@@ -27,12 +27,16 @@ type bubbleNode struct {
 // countingTransport counts the calls of AppendEntries that fail.
 type countingTransport struct {
 	*raft.InmemTransport
-	failures atomic.Int64
+	failures     atomic.Int64
+	dropsAppends atomic.Bool // only heartbeats get through
 }
 
 func (t *countingTransport) AppendEntries(
 	id raft.ServerID, addr raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
 ) error {
+	if t.dropsAppends.Load() && !isHeartbeat(req) {
+		return errPartitioned
+	}
 	err := t.InmemTransport.AppendEntries(id, addr, req, resp)
 	if err != nil {
 		t.failures.Add(1)
@@ -158,6 +162,29 @@ func TestReplicationToUnreachableFollowerEnds(t *testing.T) {
 	}
 }
 
+// While no entry reaches any follower, Raft chooses the first one for each transfer, although that one is down.
+func TestFailedTransfersDoNotBlockCommands(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startBubbleCluster(t)
+		leader := nodes[0]
+		nodes[1].disconnect(nodes)
+		leader.network.dropsAppends.Store(true)
+		go func() { _, _ = leader.Apply(t.Context(), create("pending")) }()
+		for range 3 {
+			time.Sleep(30 * time.Second)
+			if leader.Raft.TransferLeadership(t.Context()) == nil {
+				t.Fatal("a transfer has succeeded")
+			}
+		}
+
+		leader.network.dropsAppends.Store(false)
+		time.Sleep(time.Minute)
+		if _, err := leader.Apply(t.Context(), create("file")); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
 // rejectingTransport fails all appends, and rejects all heartbeats.
 type rejectingTransport struct{ Transport }
 
@@ -172,7 +199,10 @@ func (rejectingTransport) AppendEntries(
 
 func TestRejectedHeartbeatResumesReplication(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		transport := newPacedTransport(rejectingTransport{}, func(uint64, raft.ServerID) bool { return true })
+		transport := &pacedTransport{
+			Transport: rejectingTransport{}, responses: map[raft.ServerID]uint64{},
+			mayHold: func(uint64, raft.ServerID) (<-chan struct{}, bool) { return nil, true },
+		}
 		var hasReturned atomic.Bool
 		go func() {
 			_ = transport.AppendEntries("a", "", &raft.AppendEntriesRequest{PrevLogEntry: 1}, nil)
