@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"os"
+	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
@@ -118,21 +119,87 @@ func TestSuccessorVanishesAfterLauncherHasResigned(t *testing.T) {
 	j.expect("out/h1", "saved")
 }
 
-// Agents learn of a vanished rank 0 at different times. Rank 2 gets no signal here, so it refuses rank 1 for half of
-// the outage timeout. Ranks 3 and 4 never take over, but must still be there when rank 1 tries again.
-func TestRefusedCandidateStillFindsMajority(t *testing.T) {
+// Agents learn of a vanished rank 0 at different times, since only some get a signal. Rank 2 gets none, and refuses
+// any candidate for half of the outage timeout. Ranks 3 and 4 never take over, but must stay for the majority.
+func TestLateTakeoverStillFindsMajority(t *testing.T) {
+	tier.Require(t, tier.Long)
+	for name, signaled := range map[string][]int{"candidate is refused": {1, 3, 4}, "candidates learn late": {3, 4}} {
+		t.Run(name, func(t *testing.T) {
+			j := newPerNodeJobWithSpares(t, 2)
+			line := strings.Replace(byDirectory, "--nodes 3", "--nodes 5", 1) + `--outage-timeout 1m --replicas 2 \
+				--stage-out out -- sh -ec 'echo saved | dd of=$BENCHFS_MOUNT/$NODE_RANK conv=fsync status=none
+				echo started; exec sleep 600'`
+			j.awaitOutput("started", append(j.startAll(line), j.start(3, 3, line), j.start(4, 4, line))...)
+			time.Sleep(closeReportDelay)
+
+			start := time.Now()
+			mustSucceed(t, j.Hosts[0].PowerOff())
+			for _, rank := range signaled {
+				j.Hosts[rank].Signal(hosts.Coordinator, syscall.SIGTERM)
+			}
+			j.expectExit(interrupted, "", 3, 4)
+			if elapsed := time.Since(start); elapsed < 30*time.Second {
+				t.Errorf("ranks 3 and 4 have ended after %v, so they have not waited for rank 2", elapsed)
+			}
+			j.expectExit(interrupted, "", 1, 2)
+			j.expectSaved(0, 1, 2, 3, 4)
+		})
+	}
+}
+
+// With all three candidates, the quorum is gone too. The other nodes must not wait for the outage timeout.
+func TestAgentsStopWithoutCandidates(t *testing.T) {
 	tier.Require(t, tier.Long)
 	j := newPerNodeJobWithSpares(t, 2)
-	line := strings.Replace(byDirectory, "--nodes 3", "--nodes 5", 1) + `--outage-timeout 1m --replicas 2 \
-		--stage-out out -- sh -ec 'echo saved | dd of=$BENCHFS_MOUNT/$NODE_RANK conv=fsync status=none
-		echo started; exec sleep 600'`
+	line := strings.Replace(byDirectory, "--nodes 3", "--nodes 5", 1) +
+		`--outage-timeout 1h --stage-out out -- sh -ec 'echo started; exec sleep 600'`
 	j.awaitOutput("started", append(j.startAll(line), j.start(3, 3, line), j.start(4, 4, line))...)
-	time.Sleep(closeReportDelay)
 
-	mustSucceed(t, j.Hosts[0].PowerOff())
-	for _, rank := range []int{1, 3, 4} {
-		j.Hosts[rank].Signal(hosts.Coordinator, syscall.SIGTERM)
+	mustSucceed(t, j.Hosts[0].PowerOff(), j.Hosts[1].PowerOff(), j.Hosts[2].PowerOff())
+	j.Hosts[3].Signal(hosts.Coordinator, syscall.SIGTERM)
+	j.Hosts[4].Signal(hosts.Coordinator, syscall.SIGTERM)
+	j.expectExit(interrupted, "To salvage it", 3, 4)
+}
+
+// Rank 0 has been replaced, and rank 2 is unreachable just when rank 1 tries to take over. Giving up then would
+// lose all files, since the restart removes the nodes' data.
+func TestCandidateRidesOutOutage(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newPerNodeJobWithSpares(t, 1)
+	const line = byDirectory + `--max-restarts 1 --outage-timeout 1h --replicas 3 --drain out:/ --drain-interval 1h \
+		-- sh -ec 'cd $BENCHFS_MOUNT; if [ -e ~/second ]; then exit; fi
+		echo saved | dd of=$NODE_RANK conv=fsync status=none; echo started; exec sleep 600'`
+	j.awaitOutput("started", j.startAll(line)...)
+	time.Sleep(closeReportDelay)
+	mustSucceed(t, hosts.WriteFile(j.Home+"/second", ""), j.Hosts[0].PowerOff())
+	replacement := j.start(3, 0, line)
+
+	j.awaitOutput("rank 0 is gone", 1, 2)
+	mustSucceed(t, j.Hosts[2].Unplug())
+	time.Sleep(12 * time.Second)
+	mustSucceed(t, j.Hosts[2].Plug())
+	j.expectExit(0, "", replacement, 1, 2)
+	j.expectSaved(0, 1, 2)
+}
+
+// Three of five nodes are lost. The first candidate to give up must say so, and spare the other its own wait.
+func TestCandidateWithoutMajorityStopsTheRest(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newPerNodeJobWithSpares(t, 2)
+	line := strings.Replace(byDirectory, "--nodes 3", "--nodes 5", 1) +
+		`--outage-timeout 1h --stage-out out -- sh -ec 'echo started; exec sleep 600'`
+	j.awaitOutput("started", append(j.startAll(line), j.start(3, 3, line), j.start(4, 4, line))...)
+
+	mustSucceed(t, j.Hosts[0].PowerOff(), j.Hosts[3].PowerOff(), j.Hosts[4].PowerOff())
+	j.Hosts[1].Signal(hosts.Coordinator, syscall.SIGTERM)
+	j.Hosts[2].Signal(hosts.Coordinator, syscall.SIGTERM)
+	j.expectExit(interrupted, "To salvage it", 1, 2)
+	if logs := j.readLog(1) + j.readLog(2); strings.Count(logs, "because it reaches only") != 1 {
+		t.Error("exactly one candidate should have given up")
 	}
-	j.expectExit(interrupted, "", 1, 2, 3, 4)
-	j.expectSaved(0, 1, 2, 3, 4)
+	for _, h := range j.Hosts[1:3] {
+		if kept, _ := filepath.Glob(h.Scratch.Dir + "/benchfs-*"); kept == nil {
+			t.Errorf("%s has not kept its data", h.Name)
+		}
+	}
 }

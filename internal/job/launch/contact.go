@@ -48,6 +48,7 @@ func (g *group) ping(ctx context.Context, n *node) error {
 	defer n.pinging.Unlock()
 	r, err := control.MethodPing.Post(ctx, n.peer(), control.PingRequest{LivenessPort: g.livenessPort, Seen: n.seen})
 	defer g.recordMountEnd(n, r.MountEnd, err) // after the events, which give the cause
+	n.update(func() { n.pingErr = err })
 	if errors.Is(err, control.ErrOtherCoordinator) {
 		n.markTaken()
 	}

@@ -34,6 +34,7 @@ type node struct {
 	lostAt   time.Time          // when contact was last cleared; zero if the agent has never responded
 	taken    bool               // the agent has left this coordinator for another; the node is then also lost
 	lastPing control.PingReply
+	pingErr  error             // of the latest ping
 	mountEnd string            // see group.recordMountEnd
 	state    control.NodeState // what a relaunched agent must know
 	stopped  bool              // an agent has been told to clean up, so its exit needs no relaunch
@@ -122,6 +123,11 @@ func (n *node) isLost() bool { return n.getContact() == nil }
 func (n *node) getLastPing() (r control.PingReply) {
 	n.update(func() { r = n.lastPing })
 	return r
+}
+
+func (n *node) getPingErr() (err error) {
+	n.update(func() { err = n.pingErr })
+	return err
 }
 
 func (n *node) getMountEnd() (reason string) {

@@ -27,8 +27,8 @@ import (
 	"github.com/benchfs/benchfs/internal/job/store"
 )
 
-// goneAfter is how long a successor among instances lets a lost node return before that node counts as gone. Together
-// with the time to notice the loss and to look for a leader, the replacements then wait for less than a minute.
+// goneAfter is how long a candidate or successor among instances lets a lost node return before that node counts as
+// gone. Together with the time to notice the loss, the replacements then wait for about a minute.
 const goneAfter = 30 * time.Second
 
 // findUnseen sets t.Unseen. stagingDirs has those of the drains to directories, in order.
@@ -166,22 +166,29 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 		g.add(h)
 	}
 
-	// Two coordinators must not stage out to the same destination, or finalize a job that is still running. An agent
-	// refuses the ping while it has another, so a single refusal makes this one step back.
-	err = visitAll(g.nodes, control.AttachTimeout, g.attach)
-
-	// Other errors are those of unreachable agents, which the count below deals with.
-	if errors.As(err, new(control.RefusedError)) {
-		return false
+	// A restart of instances removes the data that was not saved, so they wait out a short outage. In other jobs, the
+	// data stays for a salvage run, and the nodes need the time before Slurm's SIGKILL to stop cleanly.
+	isInstance := p.Host != ""
+	patience := time.Duration(0)
+	if isInstance {
+		patience = goneAfter
 	}
-
-	// Without a majority, this node may be the one that is cut off, or the job has ended without it. It then only
-	// stops itself, and keeps its data.
-	if 2*len(g.listReachable()) <= len(g.nodes) {
+	switch g.seekMajority(patience) {
+	case claimRefused:
+		return false
+	case claimLost:
+		// This node may be the one that is cut off, or the job has ended without it. The nodes that it has reached are
+		// in the same minority, so they are spared their own attempts. All keep their data.
+		if isInstance {
+			g.log.SetOutput(instanceLog{g})
+			g.log.Printf("%s cannot continue with stage-out, because it reaches only %d of the %d nodes",
+				p.Node, len(g.listReachable()), len(g.nodes))
+			_ = g.stop(true)
+		}
 		return true
 	}
 
-	isRelayed := out == io.Discard && p.Host != ""
+	isRelayed := out == io.Discard && isInstance
 	if isRelayed {
 		out = instanceLog{g}
 	}
@@ -191,7 +198,7 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 
 	// The replacements of lost instances may be waiting for this job to end. No successor can tell which instances the
 	// scheduler has given up, so only time can.
-	if p.Host != "" && t.Voters != nil {
+	if isInstance && t.Voters != nil {
 		g.voters.Store(&t.Voters)
 		g.watchQuorum(func(rank int) bool { return g.nodes[rank].isLostFor(goneAfter) }, g.findVoters)
 	}

@@ -16,6 +16,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -612,7 +613,14 @@ func (a *agent) followCoordinators(ctx, orphaned context.Context) {
 	defer cancel()
 	context.AfterFunc(orphaned, cancel)
 
-	var deadline time.Time // for this agent's attempts to take over; zero until the first
+	// An agent that serves a coordinator whose host has vanished notices that only after the outage timeout. The others
+	// must stay until then, because a takeover needs a majority. One round allows for that agent's late start of its
+	// count, and another for its turn. The limit keeps rivals from occupying each other, and the nodes, forever.
+	patience := a.plan.Outage + 2*control.TakeoverRound
+
+	// This leaves out the time in which the agent has served a coordinator, so an attempt during an outage hours ago
+	// does not keep it from trying now.
+	var spentOnAttempts time.Duration
 	for {
 		// This returns at once in all rounds after orphaned has ended. A ping from before the loss may still be
 		// pending, and lead back here.
@@ -633,28 +641,27 @@ func (a *agent) followCoordinators(ctx, orphaned context.Context) {
 
 		rank := t.FindRank(a.plan.Node)
 
-		// An agent that is not a candidate must keep its daemon running for the one that is, so it waits until all
-		// have had their turn. A ping means that there is a new coordinator, which can be lost in its turn.
+		// A ping means that there is a new coordinator, which can be lost in its turn.
 		if rank >= control.NumCandidates {
-			if !a.coordinator.AwaitPing(ctx, control.TakeoverTimeout) {
+			if !a.awaitSuccessor(ctx, t.ListCandidates(), patience) {
 				return
 			}
 			continue
 		}
 
-		if a.coordinator.AwaitPing(ctx, control.DelayTurn(rank, !deadline.IsZero())) {
+		// Candidates that started together would each win some agents, and all give up. So each leaves those before
+		// it time to ping it. One that has been refused waits until all others have had their turn.
+		delay := time.Duration(rank) * control.TakeoverDelay
+		if spentOnAttempts > 0 {
+			delay += control.TakeoverRound
+		}
+		if a.coordinator.AwaitPing(ctx, delay) {
 			continue
 		}
-
-		// An agent that has refused this one may be serving a coordinator whose host has vanished, and notices that
-		// only after the outage timeout. It then needs this node for a majority, so this agent stays and tries again.
-		// The limit keeps rivals from occupying each other, and the nodes, forever. It leaves time for one more attempt
-		// after the outage timeout of an agent that has only begun to count.
-		if deadline.IsZero() {
-			deadline = time.Now().Add(a.plan.Outage + control.TakeoverTimeout)
-		} else if time.Now().After(deadline) {
+		if spentOnAttempts > patience {
 			return
 		}
+		spentOnAttempts += delay + control.AttachTimeout
 
 		// AwaitPing also returns false if ctx has ended. The node has then been stopped, and there is no job to
 		// take over.
@@ -662,4 +669,45 @@ func (a *agent) followCoordinators(ctx, orphaned context.Context) {
 			return
 		}
 	}
+}
+
+// awaitSuccessor keeps an agent that is no candidate running for one that is. It reports whether a ping has arrived
+// within limit, and gives up sooner once no candidate is left.
+//
+// A fixed time would not do. A candidate may learn of the loss minutes after this agent, or be refused and try again.
+// But without any candidate, this agent must stop its node before the scheduler's SIGKILL.
+func (a *agent) awaitSuccessor(ctx context.Context, candidates []control.Hello, limit time.Duration) bool {
+	for waited := time.Duration(0); waited < limit; waited += control.TakeoverRound {
+		if a.coordinator.AwaitPing(ctx, control.TakeoverRound) {
+			return true
+		}
+		if !a.isAnyRunning(ctx, candidates) {
+			break
+		}
+	}
+
+	// A ping may have arrived during the last check.
+	return a.coordinator.TakePing()
+}
+
+// isAnyRunning reports whether one of the agents responds.
+func (a *agent) isAnyRunning(ctx context.Context, agents []control.Hello) bool {
+	ctx, cancel := context.WithTimeout(ctx, control.PingTimeout)
+	defer cancel()
+	caller := &http.Client{Transport: &http.Transport{
+		TLSClientConfig: a.credentials.TLSConfig(), DisableKeepAlives: true,
+	}}
+
+	var hasResponded atomic.Bool
+	var calls sync.WaitGroup
+	for _, h := range agents {
+		calls.Go(func() {
+			if _, err := control.MethodEcho.Post(ctx, control.Peer{Addr: h.Control, HTTP: caller}, nil); err == nil {
+				hasResponded.Store(true)
+				cancel()
+			}
+		})
+	}
+	calls.Wait()
+	return hasResponded.Load()
 }

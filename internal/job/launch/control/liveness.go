@@ -167,7 +167,8 @@ func (w *Watch) AwaitPing(ctx context.Context, timeout time.Duration) bool {
 	return false
 }
 
-func (w *Watch) takePing() bool {
+// TakePing reports whether a ping has arrived since the last call of TakePing or AwaitPing.
+func (w *Watch) TakePing() bool {
 	select {
 	case <-w.pinged:
 		return true
@@ -208,7 +209,7 @@ func (w *Watch) AwaitLoss(ctx context.Context, timeout time.Duration) {
 		// it could also come from a firewall, and a takeover would end a healthy job. A new ping settles that. One
 		// that is already pending may be from before the death, and is discarded.
 		if errors.Is(err, syscall.ECONNREFUSED) && b != filtered {
-			w.takePing()
+			w.TakePing()
 			if b == reached || !w.AwaitPing(ctx, PingTimeout) {
 				return
 			}
@@ -219,7 +220,7 @@ func (w *Watch) AwaitLoss(ctx context.Context, timeout time.Duration) {
 		// attempt instead of read from the clock, so that it does not include a suspension of the whole job.
 		backoff.Sleep(ctx, PingInterval)
 		silence += MeasureWait(start)
-		if w.takePing() {
+		if w.TakePing() {
 			silence = 0
 		}
 	}

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"os"
 	"slices"
-	"time"
 
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
@@ -45,23 +44,9 @@ const (
 	// AttachTimeout is how long a candidate waits for the agents to admit it.
 	AttachTimeout = TakeoverDelay + PingInterval
 
-	// TakeoverTimeout is how long an agent that is no candidate waits for one. It must exceed the longest pause between
-	// two attempts of a candidate, or a candidate that was refused would come back to find no majority. That pause is
-	// AttachTimeout and the longest result of [DelayTurn], and one more TakeoverDelay is the margin.
-	TakeoverTimeout = AttachTimeout + 2*NumCandidates*TakeoverDelay
+	// TakeoverRound is the time in which all candidates have a turn, with the margin of one more.
+	TakeoverRound = (NumCandidates + 1) * TakeoverDelay
 )
-
-// DelayTurn returns how long a candidate waits after the loss of a coordinator before it tries to take over. rank is a
-// result of [Takeover.FindRank] below NumCandidates.
-//
-// Candidates that started together would each win some agents, and all give up. So each leaves those before it time to
-// ping it. One that has already tried waits until all others have had their first turn.
-func DelayTurn(rank int, hasTried bool) time.Duration {
-	if hasTried {
-		rank += NumCandidates
-	}
-	return time.Duration(rank) * TakeoverDelay
-}
 
 // SelectOutputs returns the outputs that a node can save, and an error about the others if there are any.
 func (t *Takeover) SelectOutputs(node string) (specs []stage.Spec, err error) {
@@ -84,16 +69,26 @@ func (t *Takeover) SelectOutputs(node string) (specs []stage.Spec, err error) {
 	return specs, err
 }
 
-// FindRank returns a node's turn to take over, from 0. Those that can save the most outputs come first. All agents
-// have the same lists, which gives them an order without an election.
+// FindRank returns a node's turn to take over, from 0.
 func (t *Takeover) FindRank(node string) int {
+	return slices.IndexFunc(t.sortAgents(), func(h Hello) bool { return h.Node == node })
+}
+
+// ListCandidates returns the agents whose rank is below NumCandidates.
+func (t *Takeover) ListCandidates() []Hello {
+	return t.sortAgents()[:min(len(t.Agents), NumCandidates)]
+}
+
+// sortAgents returns the agents in the order of their turns. Those that can save the most outputs come first. All
+// agents have the same lists, which gives them an order without an election.
+func (t *Takeover) sortAgents() []Hello {
 	order := slices.Clone(t.Agents)
 	slices.SortStableFunc(order, func(a, b Hello) int {
 		ofA, _ := t.SelectOutputs(a.Node)
 		ofB, _ := t.SelectOutputs(b.Node)
 		return len(ofB) - len(ofA)
 	})
-	return slices.IndexFunc(order, func(h Hello) bool { return h.Node == node })
+	return order
 }
 
 // ListUnseen returns the indexes of the probes that do not exist on this host.

@@ -1,0 +1,80 @@
+package launch
+
+import (
+	"errors"
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/timing"
+	"github.com/benchfs/benchfs/internal/job/launch/control"
+)
+
+// claim is the state of a candidate's attempt to become the coordinator.
+type claim int
+
+const (
+	claimOpen    claim = iota // silent agents could still make a majority
+	claimWon                  // a majority of the agents serve the candidate
+	claimRefused              // an agent serves another coordinator
+	claimLost                 // no majority is within reach
+)
+
+// judgeClaim decides a claim from the error of the latest ping to each agent, in the order of the job's nodes.
+func judgeClaim(pingErrs []error) claim {
+	admitted := 0
+	silent := 0
+	for i, err := range pingErrs {
+		switch {
+		case err == nil:
+			admitted++
+
+		// Two coordinators must not stage out to the same destination, or finalize a job that is still running. So a
+		// single refusal makes the candidate step back.
+		case errors.As(err, new(control.RefusedError)):
+			return claimRefused
+
+		// Nobody restarts an agent that has exited. The first node is that of the lost coordinator, which the agents
+		// have already waited for, or which the scheduler has replaced.
+		case !errors.Is(err, syscall.ECONNREFUSED) && i > 0:
+			silent++
+		}
+	}
+
+	switch {
+	case 2*admitted > len(pingErrs):
+		return claimWon
+	case 2*(admitted+silent) > len(pingErrs):
+		return claimOpen
+	}
+	return claimLost
+}
+
+// seekMajority asks all agents to serve this coordinator, and waits up to patience for those that are silent. It never
+// returns claimOpen.
+func (g *group) seekMajority(patience time.Duration) claim {
+	deadline := time.Now().Add(patience)
+
+	// The pings continue after this call. Those to a slow agent may fail in other ways, and hide its refusal.
+	if errors.As(visitAll(g.nodes, control.AttachTimeout, g.attach), new(control.RefusedError)) {
+		return claimRefused
+	}
+
+	for {
+		var pingErrs []error
+		for _, n := range g.nodes {
+			// An agent that serves this coordinator still does so after a ping has timed out.
+			if n.isLost() {
+				pingErrs = append(pingErrs, n.getPingErr())
+			} else {
+				pingErrs = append(pingErrs, nil)
+			}
+		}
+		if c := judgeClaim(pingErrs); c != claimOpen {
+			return c
+		}
+		if time.Now().After(deadline) || !backoff.Sleep(g.ctx, timing.PollInterval) {
+			return claimLost
+		}
+	}
+}
