@@ -182,18 +182,18 @@ func TestCandidateRidesOutOutage(t *testing.T) {
 	j.expectSaved(0, 1, 2)
 }
 
-// Three of five nodes are lost. The first candidate to give up must say so, and spare the other its own wait.
-func TestCandidateWithoutMajorityStopsTheRest(t *testing.T) {
+// Three of five nodes are lost. The first candidate to give up must say so, and spare the other its own wait. The
+// commands must still get their grace period.
+func TestCandidateWithoutMajorityGivesUpForAll(t *testing.T) {
 	tier.Require(t, tier.Long)
 	j := newPerNodeJobWithSpares(t, 2)
-	line := strings.Replace(byDirectory, "--nodes 3", "--nodes 5", 1) +
-		`--outage-timeout 1h --stage-out out -- sh -ec 'echo started; exec sleep 600'`
+	line := strings.Replace(byDirectory, "--nodes 3", "--nodes 5", 1) + `--outage-timeout 15s --grace 2m \
+		--stage-out out -- sh -ec 'trap "" TERM; echo started
+		until grep -q "reaches only" log1 log2; do sleep 0.2; done; sleep 10; echo finished'`
 	j.awaitOutput("started", append(j.startAll(line), j.start(3, 3, line), j.start(4, 4, line))...)
 
 	mustSucceed(t, j.Hosts[0].PowerOff(), j.Hosts[3].PowerOff(), j.Hosts[4].PowerOff())
-	j.Hosts[1].Signal(hosts.Coordinator, syscall.SIGTERM)
-	j.Hosts[2].Signal(hosts.Coordinator, syscall.SIGTERM)
-	j.expectExit(interrupted, "To salvage it", 1, 2)
+	j.expectExit(interrupted, "\nfinished\n", 1, 2)
 	if logs := j.readLog(1) + j.readLog(2); strings.Count(logs, "because it reaches only") != 1 {
 		t.Error("exactly one candidate should have given up")
 	}

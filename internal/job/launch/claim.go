@@ -59,22 +59,34 @@ func (g *group) seekMajority(patience time.Duration) claim {
 	if errors.As(visitAll(g.nodes, control.AttachTimeout, g.attach), new(control.RefusedError)) {
 		return claimRefused
 	}
+	if c := judgeClaim(g.listPingErrs()); c != claimOpen {
+		return c
+	}
 
-	for {
-		var pingErrs []error
-		for _, n := range g.nodes {
-			// An agent that serves this coordinator still does so after a ping has timed out.
-			if n.isLost() {
-				pingErrs = append(pingErrs, n.getPingErr())
-			} else {
-				pingErrs = append(pingErrs, nil)
-			}
+	for time.Now().Before(deadline) && backoff.Sleep(g.ctx, timing.PollInterval) {
+		c := judgeClaim(g.listPingErrs())
+
+		// An outage has just ended, and the pings find that out seconds apart. An agent that has yet to be asked may
+		// still serve a live coordinator. The timeout allows for a ping that is already under way.
+		if c == claimWon {
+			_ = visitAll(g.nodes, control.LostAfter, g.ping) // the nodes record the errors
+			c = judgeClaim(g.listPingErrs())
 		}
-		if c := judgeClaim(pingErrs); c != claimOpen {
+		if c != claimOpen {
 			return c
 		}
-		if time.Now().After(deadline) || !backoff.Sleep(g.ctx, timing.PollInterval) {
-			return claimLost
+	}
+	return claimLost
+}
+
+// listPingErrs returns the argument of judgeClaim.
+func (g *group) listPingErrs() []error {
+	errs := make([]error, len(g.nodes))
+	for i, n := range g.nodes {
+		// An agent that serves this coordinator still does so after a ping has timed out.
+		if n.isLost() {
+			errs[i] = n.getPingErr()
 		}
 	}
+	return errs
 }

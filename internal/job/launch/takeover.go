@@ -28,7 +28,7 @@ import (
 )
 
 // goneAfter is how long a candidate or successor among instances lets a lost node return before that node counts as
-// gone. Together with the time to notice the loss, the replacements then wait for about a minute.
+// gone. Together with the time to notice the loss, each such wait delays the replacements by about a minute.
 const goneAfter = 30 * time.Second
 
 // findUnseen sets t.Unseen. stagingDirs has those of the drains to directories, in order.
@@ -178,12 +178,18 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 		return false
 	case claimLost:
 		// This node may be the one that is cut off, or the job has ended without it. The nodes that it has reached are
-		// in the same minority, so they are spared their own attempts. All keep their data.
+		// in the same minority, so they are spared their own attempts. They are not stopped, which would kill their
+		// tasks and mounts at once, but clean up as after any loss of the coordinator, and keep their data.
 		if isInstance {
 			g.log.SetOutput(instanceLog{g})
 			g.log.Printf("%s cannot continue with stage-out, because it reaches only %d of the %d nodes",
 				p.Node, len(g.listReachable()), len(g.nodes))
-			_ = g.stop(true)
+			abandoned := *t
+			abandoned.IsAbandoned = true
+			_ = visitAll(g.listReachable(), control.PingTimeout, func(ctx context.Context, n *node) error {
+				_, err := call(ctx, n, control.MethodArm, &abandoned)
+				return err // that agent then has its own attempt
+			})
 		}
 		return true
 	}

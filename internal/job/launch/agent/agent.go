@@ -618,8 +618,8 @@ func (a *agent) followCoordinators(ctx, orphaned context.Context) {
 	// count, and another for its turn. The limit keeps rivals from occupying each other, and the nodes, forever.
 	patience := a.plan.Outage + 2*control.TakeoverRound
 
-	// This leaves out the time in which the agent has served a coordinator, so an attempt during an outage hours ago
-	// does not keep it from trying now.
+	// This leaves out the time in which the agent has served a coordinator. An outage hours ago has therefore used up
+	// only as much patience as it has lasted.
 	var spentOnAttempts time.Duration
 	for {
 		// This returns at once in all rounds after orphaned has ended. A ping from before the loss may still be
@@ -635,7 +635,7 @@ func (a *agent) followCoordinators(ctx, orphaned context.Context) {
 
 		// Unless the agent is armed, there are no results to save, and it can clean up at once.
 		t := a.getState().Takeover
-		if t == nil || ctx.Err() != nil {
+		if t == nil || t.IsAbandoned || ctx.Err() != nil {
 			return
 		}
 

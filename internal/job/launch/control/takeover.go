@@ -20,6 +20,9 @@ type Takeover struct {
 
 	AttachRequests int // see Job
 
+	// IsAbandoned means that a candidate has found no majority, and that no other should try.
+	IsAbandoned bool
+
 	// Voters names the nodes that replicated the metadata at the job's start. It is nil if that is unknown.
 	Voters []string
 
