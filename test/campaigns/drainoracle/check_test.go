@@ -325,6 +325,55 @@ func readUnlocked(dir string) (tree, error) {
 	return t, err
 }
 
+// TestLongProgramsLeaveRoom checks that the programs alone do not fill the disks, however long they run.
+func TestLongProgramsLeaveRoom(t *testing.T) {
+	plan := jobPlan{replicas: numHosts} // each host then stores every file
+	room := plan.diskBytes() * (100 - ballastPercent) / 100
+
+	for seed := range uint64(2) {
+		w := &workload{history: newHistory(newRestored()), names: oddNames}
+		w.execute = func(int, request) (string, error) { return "", nil }
+		_ = w.perform(0, request{Op: opMkdir, Path: sideDir, Mode: 0o755}) // never fails
+
+		random := rand.New(rand.NewPCG(seed, 0))
+		var programs []*program
+		for i := range numHosts * maxRanks {
+			programs = append(programs, &program{
+				workload: w, rand: random, host: i % numHosts, rank: i / numHosts, dir: topDir,
+			})
+		}
+
+		for step := range 1500 {
+			programs[step%len(programs)].runStep()
+			if pinned := w.countPinnedBytes(); pinned > room*3/4 {
+				t.Fatalf("seed %d, step %d: %d of %d bytes cannot be released", seed, step, pinned, room)
+			}
+		}
+	}
+}
+
+func TestCountPinnedBytes(t *testing.T) {
+	w := &workload{history: newHistory(tree{".": {Mode: unix.S_IFDIR | 0o755}})}
+	w.execute = func(int, request) (string, error) { return "", nil }
+	check := func(what string, want int, step ...request) {
+		t.Helper()
+		_ = w.perform(0, step...) // never fails
+		if got := w.countPinnedBytes(); got != want {
+			t.Errorf("%s: %d bytes, want %d", what, got, want)
+		}
+	}
+
+	check("open for writing, with a hole", 3,
+		request{Op: opOpen, Path: "out/f", Handle: 1, Flags: unix.O_WRONLY},
+		request{Op: opWrite, Handle: 1, Off: 100, Data: "abc"})
+	check("closed", 0, request{Op: opClose, Handle: 1})
+	check("open for reading", 0, request{Op: opOpen, Path: "out/f", Handle: 2})
+	check("also linked outside", 0, request{Op: opLink, Path: "out/f", To: "f"})
+	check("only outside", 3, request{Op: opUnlink, Path: "out/f"})
+	check("open without a name", 3, request{Op: opUnlink, Path: "f"})
+	check("gone", 0, request{Op: opClose, Handle: 2})
+}
+
 func TestPlansCoverAllFaults(t *testing.T) {
 	var all strings.Builder
 	for seed := uint64(1); seed <= 500; seed += seriesLength {

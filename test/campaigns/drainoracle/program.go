@@ -204,6 +204,18 @@ func (p *program) claimStep() ([]request, *claim) {
 		p.messages[p.host] = ""
 	}
 
+	// The programs keep running while the plan waits for the drain, which takes long on a slow machine. If their
+	// undrained files filled the disks meanwhile, ENOSPC would be correct, and could not be told from a bug. A program
+	// that cannot clean up takes a usual step, because the plan also waits for steps.
+	if p.countPinnedBytes() > pinnedBudget {
+		for range 5 {
+			step := p.drawCleanUp()
+			if c := p.tryClaim(p.host, step); c != nil {
+				return step, c
+			}
+		}
+	}
+
 	for range 20 {
 		if !isDir(p.stat(p.dir).mode) || p.oneIn(12) {
 			p.dir = p.pickDir()

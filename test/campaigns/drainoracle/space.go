@@ -4,9 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path"
+	"slices"
+	"strings"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -22,11 +25,60 @@ const (
 	ballastPercent = 74
 
 	checkpointBytes = 2 * maxWriteBytes
+
+	// pinnedBudget is how much data the programs keep in files that a drain cannot release, before they clean up.
+	// Steps that are under way can exceed it, so it is well below the room that diskBytes leaves.
+	pinnedBudget = 3 << 20
 )
 
 // diskBytes is the capacity of each host. Beside the ballast it leaves 7 MiB or more for files that are open or not
-// drained, which is several times what the programs have of those.
+// drained.
 func (p jobPlan) diskBytes() int { return (12 + 6*p.replicas) << 20 }
+
+// countPinnedBytes returns the data in files that a drain cannot release: those that are outside the drained
+// directory, open for writing, or open without a name. Zeros count as holes, which take no space.
+func (h *history) countPinnedBytes() int {
+	pinned := map[ino]bool{}
+	for _, file := range h.current.list(".") {
+		pinned[file] = true
+	}
+	for _, opened := range h.handles {
+		pinned[opened.file] = true
+	}
+	for _, file := range h.current.list(topDir) {
+		delete(pinned, file)
+	}
+	for _, opened := range h.handles {
+		if !opened.isReadOnly() {
+			pinned[opened.file] = true
+		}
+	}
+
+	total := 0
+	for file := range pinned {
+		for _, piece := range h.current[file].data {
+			total += len(piece) - strings.Count(piece, "\x00")
+		}
+	}
+	return total
+}
+
+// drawCleanUp closes one of the program's files, or removes an entry of sideDir.
+func (p *program) drawCleanUp() []request {
+	if handles := p.listHandles(); len(handles) > 0 && p.oneIn(2) {
+		return []request{{Op: opClose, Handle: pick(p.rand, handles...).Handle}}
+	}
+
+	side := p.stat(sideDir)
+	if len(side.children) == 0 {
+		return nil
+	}
+	if !side.isWritable() {
+		return []request{{Op: opChmod, Path: sideDir, Mode: 0o755}}
+	}
+	name := pick(p.rand, slices.Sorted(maps.Keys(side.children))...)
+	return p.listRemovals(path.Join(sideDir, name))
+}
 
 // writeBallast runs in a task. It takes exactly size bytes on each host.
 func writeBallast(size int) error {
