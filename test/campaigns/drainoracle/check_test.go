@@ -325,7 +325,8 @@ func readUnlocked(dir string) (tree, error) {
 	return t, err
 }
 
-// TestLongProgramsLeaveRoom checks that the programs alone do not fill the disks, however long they run.
+// TestLongProgramsLeaveRoom checks that the programs clean up before they fill the disks. They take turns for a fixed
+// number of steps on the model alone, so the test does not show how far concurrent steps can exceed pinnedBudget.
 func TestLongProgramsLeaveRoom(t *testing.T) {
 	plan := jobPlan{replicas: numHosts} // each host then stores every file
 	room := plan.diskBytes() * (100 - ballastPercent) / 100

@@ -38,6 +38,8 @@ func (p jobPlan) diskBytes() int { return (12 + 6*p.replicas) << 20 }
 // countPinnedBytes returns the data in files that a drain cannot release: those that are outside the drained
 // directory, open for writing, or open without a name. Zeros count as holes, which take no space.
 func (h *history) countPinnedBytes() int {
+	// A file can have several names and handles, so each step overrides the previous one. The first step takes all
+	// files that still exist, whether through a name or through a handle.
 	pinned := map[ino]bool{}
 	for _, file := range h.current.list(".") {
 		pinned[file] = true
@@ -45,9 +47,13 @@ func (h *history) countPinnedBytes() int {
 	for _, opened := range h.handles {
 		pinned[opened.file] = true
 	}
+
+	// One name in the drained directory gives the file a copy at the destination, whatever other names it has.
 	for _, file := range h.current.list(topDir) {
 		delete(pinned, file)
 	}
+
+	// Even such a file stays on the disks while it is open for writing.
 	for _, opened := range h.handles {
 		if !opened.isReadOnly() {
 			pinned[opened.file] = true
