@@ -2,8 +2,14 @@ package launch
 
 import (
 	"context"
+	"io"
+	"log"
+	"net/http"
+	"net/http/httptest"
 	"syscall"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/job/launch/control"
 )
@@ -33,5 +39,69 @@ func TestJudgeClaim(t *testing.T) {
 		if got := judgeClaim(errs); got != want {
 			t.Errorf("the claim with the agents %s is %d, want %d", agents, got, want)
 		}
+	}
+}
+
+// cutOffAgent is an agent that a candidate cannot reach until an outage ends.
+type cutOffAgent struct {
+	backAt      time.Time
+	servesOther bool // it still has the previous coordinator
+}
+
+func (a cutOffAgent) RoundTrip(r *http.Request) (*http.Response, error) {
+	// This fails at once, since synctest's clock stops while one ping waits for the mutex of another that hangs.
+	if time.Now().Before(a.backAt) {
+		return nil, syscall.EHOSTUNREACH
+	}
+
+	// Otherwise the reply would arrive at the very instant of a poll, and either could come first.
+	time.Sleep(time.Millisecond)
+	if a.servesOther {
+		w := httptest.NewRecorder()
+		control.WriteError(w, control.ErrOtherCoordinator)
+		return w.Result(), nil
+	}
+	return new(fakeAgent).RoundTrip(r)
+}
+
+// TestSeekMajorityAfterOutage has a candidate that reaches two of five agents, until an outage ends.
+func TestSeekMajorityAfterOutage(t *testing.T) {
+	// The outage ends between two of the candidate's periodic pings.
+	const outage = 10*control.PingInterval + control.PingInterval/2
+
+	for _, c := range []struct {
+		name        string
+		patience    time.Duration
+		servesOther bool
+		want        claim
+	}{
+		{"a late majority wins", goneAfter, false, claimWon},
+		{"a late majority does not hide a refusal", goneAfter, true, claimRefused},
+		{"the outage outlasts the patience", outage - time.Second, false, claimLost},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				g := newGroup("", nil, log.New(io.Discard, "", 0))
+				defer g.close()
+
+				// The last agent just misses the periodic pings that make the majority. So the candidate learns
+				// of a refusal only if it asks again before it counts itself the winner.
+				start := time.Now()
+				for _, a := range []cutOffAgent{
+					{backAt: start.Add(time.Hour)},
+					{},
+					{},
+					{backAt: start.Add(outage)},
+					{backAt: start.Add(outage + control.PingInterval/2 + time.Millisecond), servesOther: c.servesOther},
+				} {
+					h := control.Hello{Control: "agent"}
+					g.nodes = append(g.nodes, &node{Hello: h, http: &http.Client{Transport: a}})
+				}
+
+				if got := g.seekMajority(c.patience); got != c.want {
+					t.Errorf("the claim is %d after %v, want %d", got, time.Since(start), c.want)
+				}
+			})
+		})
 	}
 }

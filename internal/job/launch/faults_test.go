@@ -222,6 +222,39 @@ func TestSilentNodeKeepsItsWriters(t *testing.T) {
 	}
 }
 
+// The message about the wait for writers must give the limit that really applies, which a lost node shortens.
+func TestWaitForWritersNamesItsLimit(t *testing.T) {
+	for _, c := range []struct {
+		hasLostNode bool
+		timeout     time.Duration
+		want        time.Duration
+	}{
+		{false, time.Minute, time.Minute},
+		{true, time.Minute, degradedTimeout},
+		{true, 8 * time.Second, 8 * time.Second},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			busy := &fakeAgent{usage: control.Usage{Tasks: []control.Task{{Name: "writer"}}}}
+			other := &fakeAgent{}
+			g := attachFakes(t, busy, other)
+			other.exited.Store(c.hasLostNode)
+			time.Sleep(2 * control.LostAfter)
+
+			var output strings.Builder
+			g.log.SetOutput(&output)
+			start := time.Now()
+			newFinalizer(g, []stage.Spec{{Path: "/out"}}).awaitWriters(t.Context(), c.timeout)
+
+			if waited := time.Since(start); waited < c.want || waited > c.want+2*maxInspectInterval {
+				t.Errorf("%+v: waited %v", c, waited)
+			}
+			if want := fmt.Sprintf("waiting up to %v ", c.want); !strings.Contains(output.String(), want) {
+				t.Errorf("%+v: the output lacks %q:\n%s", c, want, &output)
+			}
+		})
+	}
+}
+
 func TestRemovedMountIsALoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		removed := control.FinalizeResult{Flushed: true, Ended: "unmounted"}

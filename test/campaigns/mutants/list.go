@@ -12,6 +12,16 @@ var mutants = []mutant{
 		"./internal/job/launch", "TestSilentNodeKeepsItsWriters",
 	},
 	{
+		"a candidate does not confirm a late majority", "internal/job/launch/claim.go",
+		"if c == claimWon {", "if false {",
+		"./internal/job/launch", "TestSeekMajorityAfterOutage",
+	},
+	{
+		"the wait for writers names a limit that does not apply", "internal/job/launch/finalize.go",
+		"if !s.g.isWhole() && timeout > degradedTimeout {", "if false {",
+		"./internal/job/launch", "TestWaitForWritersNamesItsLimit",
+	},
+	{
 		"an instance's early answer counts for all of the wait for another", "internal/job/launch/rendezvous/server.go",
 		" && time.Since(s.heard) <= control.LostAfter", "",
 		"./internal/job/launch/rendezvous", "TestOutcomeUnderRandomOutages",
