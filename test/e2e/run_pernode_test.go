@@ -379,7 +379,8 @@ func TestRunPerNodeFaults(t *testing.T) {
 		j.expectExit(0, "", 0, 1, 2)
 	})
 
-	// The salvage run finds the killed job's rendezvous file, and numbers the hosts differently.
+	// The salvage run finds the killed job's rendezvous file, and numbers the hosts differently. It must also remove
+	// the killed job's dead mounts, which expectClean would find.
 	const ignoreTerm = `--grace 1m --stage-out out:/ -- sh -ec 'trap "" TERM; r=$BENCHFS_NODE_RANK
 		echo saved >$r; benchfs put $r /$r; echo started; sleep 600'`
 	killAll := func(j *perNodeJob) (salvageLine string) {
@@ -390,8 +391,7 @@ func TestRunPerNodeFaults(t *testing.T) {
 				h.Signal(hosts.Any, s)
 			}
 		}
-		salvage := regexp.MustCompile(`To salvage it:\n(.*)`).FindStringSubmatch(j.readLog(0))[1]
-		return "fusermount3 -uz $TMPDIR/fs; " + salvage
+		return regexp.MustCompile(`To salvage it:\n(.*)`).FindStringSubmatch(j.readLog(0))[1]
 	}
 	test("kill all and salvage", ignoreTerm, func(_ *testing.T, j *perNodeJob) {
 		line := killAll(j)

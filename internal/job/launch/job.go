@@ -288,14 +288,29 @@ func (j *Job) setUp(ctx context.Context, o *outputs, p control.Plan, salvage con
 		g.watchQuorum(j.instances.IsGone, func(ctx context.Context) bool { return g.recordVoters(ctx, fsys) })
 	}
 
-	// Only the command needs mounts, since staging uses clients of its own. Local nodes share one mount point, so
-	// only the first of them mounts.
-	if j.Mount != "" && len(j.Command) > 0 {
-		nodes := g.nodes
-		if j.Allocation.IsLocal() {
-			nodes = nodes[:1]
+	// Local nodes share one mount point, so only the first of them uses it.
+	mounters := g.nodes
+	if j.Allocation.IsLocal() {
+		mounters = mounters[:1]
+	}
+
+	switch {
+	case j.Mount == "":
+
+	// Only a command needs mounts, since staging uses clients of its own. But a salvage run follows a job that may have
+	// been killed with its mounts, and no later job need use the same mount point and remove them. A failure here must
+	// not keep the results from being saved.
+	case len(j.Command) == 0:
+		err := visitAll(mounters, requestTimeout, func(ctx context.Context, n *node) error {
+			_, err := retryCall(ctx, n, control.MethodRemoveDeadMount, j.Mount)
+			return err
+		})
+		if err != nil {
+			g.log.Printf("%v\nRun 'benchfs umount %s' on those hosts.", err, j.Mount)
 		}
-		err := startAll(ctx, nodes, func(ctx context.Context, n *node) error {
+
+	default:
+		err := startAll(ctx, mounters, func(ctx context.Context, n *node) error {
 			ctx, cancel := context.WithTimeout(ctx, j.Timeout)
 			defer cancel()
 			n.update(func() { n.state.MountDir = j.Mount })

@@ -374,6 +374,9 @@ func (a *agent) routes() http.Handler {
 		a.updateState(func(s *control.NodeState) { s.Mount = m })
 		return m, err
 	})
+	control.MethodRemoveDeadMount.Handle(mux, func(_ context.Context, dir string) (control.None, error) {
+		return control.None{}, removeStale(dir)
+	})
 	control.MethodStage.Handle(mux, a.stage)
 	control.MethodProbe.Handle(mux, probeSource)
 	control.MethodFetch.Handle(mux, a.addFetcher)

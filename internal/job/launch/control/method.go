@@ -48,6 +48,10 @@ const (
 	MethodStop     Method[StopRequest, string]            = "/stop" // returns the outcome for a service
 
 	MethodListUnseen Method[map[int]store.RawString, []int] = "/unseen"
+
+	// MethodRemoveDeadMount detaches the mount on a directory if the mount's process has exited, and otherwise does
+	// nothing. MethodMount includes that step.
+	MethodRemoveDeadMount Method[string, None] = "/remove-dead-mount"
 )
 
 // None is the argument or result of a method that has none.
