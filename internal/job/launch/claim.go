@@ -69,7 +69,11 @@ func (g *group) seekMajority(patience time.Duration) claim {
 		// An outage has just ended, and the pings find that out seconds apart. An agent that has yet to be asked may
 		// still serve a live coordinator. The timeout allows for a ping that is already under way.
 		if c == claimWon {
-			_ = visitAll(g.nodes, control.LostAfter, g.ping) // the nodes record the errors
+			// A node records only its latest error. While this round waits for a slow agent, a periodic ping to one
+			// that has refused can fail in another way, and the refusal would be forgotten.
+			if errors.As(visitAll(g.nodes, control.LostAfter, g.ping), new(control.RefusedError)) {
+				return claimRefused
+			}
 			c = judgeClaim(g.listPingErrs())
 		}
 		if c != claimOpen {

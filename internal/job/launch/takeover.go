@@ -178,8 +178,9 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 		return false
 	case claimLost:
 		// This node may be the one that is cut off, or the job has ended without it. The nodes that it has reached are
-		// in the same minority, so they are spared their own attempts. They are not stopped, which would kill their
-		// tasks and mounts at once, but clean up as after any loss of the coordinator, and keep their data.
+		// taken to be in the same minority, so they are spared their own attempts. That is wrong if only this node's
+		// links have failed; docs/STATUS.md lists that fault. They are not stopped, which would kill their tasks and
+		// mounts at once, but clean up as after any loss of the coordinator, and keep their data.
 		if isInstance {
 			g.log.SetOutput(instanceLog{g})
 			g.log.Printf("%s cannot continue with stage-out, because it reaches only %d of the %d nodes",
