@@ -182,24 +182,53 @@ func TestCandidateRidesOutOutage(t *testing.T) {
 	j.expectSaved(0, 1, 2)
 }
 
-// Three of five nodes are lost. The first candidate to give up must say so, and spare the other its own wait. The
-// commands must still get their grace period.
-func TestCandidateWithoutMajorityGivesUpForAll(t *testing.T) {
+// Three of five nodes are lost. Each candidate that gives up must say so, and the first must spare the other its own
+// wait. The commands must still get their grace period.
+func TestCandidatesWithoutMajorityWaitOnlyOnce(t *testing.T) {
 	tier.Require(t, tier.Long)
 	j := newPerNodeJobWithSpares(t, 2)
 	line := strings.Replace(byDirectory, "--nodes 3", "--nodes 5", 1) + `--outage-timeout 15s --grace 2m \
 		--stage-out out -- sh -ec 'trap "" TERM; echo started
-		until grep -q "reaches only" log1 log2; do sleep 0.2; done; sleep 10; echo finished'`
+		until [ $(cat log1 log2 | grep -c "reaches only") = 2 ]; do sleep 0.2; done; sleep 15; echo finished'`
 	j.awaitOutput("started", append(j.startAll(line), j.start(3, 3, line), j.start(4, 4, line))...)
 
 	mustSucceed(t, j.Hosts[0].PowerOff(), j.Hosts[3].PowerOff(), j.Hosts[4].PowerOff())
-	j.expectExit(interrupted, "\nfinished\n", 1, 2)
-	if logs := j.readLog(1) + j.readLog(2); strings.Count(logs, "because it reaches only") != 1 {
-		t.Error("exactly one candidate should have given up")
+	countFailures := func() int { return strings.Count(j.readLog(1)+j.readLog(2), "because it reaches only") }
+	j.home.await("a candidate to give up", func() bool { return countFailures() > 0 })
+	start := time.Now()
+	j.home.await("the other to give up", func() bool { return countFailures() == 2 })
+	if waited := time.Since(start); waited >= 30*time.Second {
+		t.Errorf("the second candidate has given up %v after the first, so their waits have added up", waited)
 	}
+
+	j.expectExit(interrupted, "\nfinished\n", 1, 2)
 	for _, h := range j.Hosts[1:3] {
 		if kept, _ := filepath.Glob(h.Scratch.Dir + "/benchfs-*"); kept == nil {
 			t.Errorf("%s has not kept its data", h.Name)
 		}
 	}
+}
+
+// Rank 1 cannot reach ranks 3 and 4, and so finds no majority. Rank 2 does, and needs the node of rank 1 for a quorum.
+func TestLaterCandidateFindsMajority(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newPerNodeJobWithSpares(t, 2)
+	line := strings.Replace(byDirectory, "--nodes 3", "--nodes 5", 1) + `--replicas 3 --stage-out out -- \
+		sh -ec 'echo saved | dd of=$BENCHFS_MOUNT/$NODE_RANK conv=fsync status=none; echo started; exec sleep 600'`
+	j.awaitOutput("started", append(j.startAll(line), j.start(3, 3, line), j.start(4, 4, line))...)
+	time.Sleep(closeReportDelay)
+
+	changeRoutes := func(verb string) {
+		for _, h := range j.Hosts[3:] {
+			mustSucceed(t, h.RunAsRoot("ip route "+verb+" blackhole "+j.Hosts[1].IP))
+		}
+	}
+	changeRoutes("add")
+	j.Hosts[0].Signal(hosts.Any, syscall.SIGKILL)
+	j.awaitOutput("because it reaches only 2 of the 5 nodes", 1)
+	j.awaitOutput("rank2 continues with stage-out", 2)
+	changeRoutes("del")
+
+	j.expectExit(interrupted, "", 1, 2, 3, 4)
+	j.expectSaved(0, 1, 2, 3, 4)
 }

@@ -1,7 +1,9 @@
 package launch
 
 import (
+	"context"
 	"errors"
+	"slices"
 	"syscall"
 	"time"
 
@@ -14,10 +16,11 @@ import (
 type claim int
 
 const (
-	claimOpen    claim = iota // silent agents could still make a majority
-	claimWon                  // a majority of the agents serve the candidate
-	claimRefused              // an agent serves another coordinator
-	claimLost                 // no majority is within reach
+	claimOpen     claim = iota // silent agents could still make a majority
+	claimWon                   // a majority of the agents serve the candidate
+	claimRefused               // an agent serves another coordinator
+	claimLost                  // no majority is within reach
+	claimNeedless              // an agent has been disarmed, so no results await stage-out
 )
 
 // judgeClaim decides a claim from the error of the latest ping to each agent, in the order of the job's nodes.
@@ -53,6 +56,20 @@ func judgeClaim(pingErrs []error) claim {
 // seekMajority asks all agents to serve this coordinator, and waits up to patience for those that are silent. It never
 // returns claimOpen.
 func (g *group) seekMajority(patience time.Duration) claim {
+	c := g.collectVotes(patience)
+
+	// A coordinator that has saved the results disarms at least half of the agents before it leaves, and this candidate
+	// may be among the others. Any majority includes one that knows. Without this test, the candidate would stage out
+	// again from what is left of the cluster, and report results as lost that have arrived.
+	isDisarmed := func(n *node) bool { return !n.getLastPing().IsArmed }
+	if c != claimRefused && slices.ContainsFunc(g.listReachable(), isDisarmed) {
+		return claimNeedless
+	}
+	return c
+}
+
+// collectVotes does the asking and waiting of seekMajority.
+func (g *group) collectVotes(patience time.Duration) claim {
 	deadline := time.Now().Add(patience)
 
 	// The pings continue after this call. Those to a slow agent may fail in other ways, and hide its refusal.
@@ -81,6 +98,24 @@ func (g *group) seekMajority(patience time.Duration) claim {
 		}
 	}
 	return claimLost
+}
+
+// withdraw follows a lost claim of the candidate on the node own. It tells the agents that it has reached, including
+// its own, so that they do not wait for the silent nodes again. It reports whether one of them is another of the
+// candidates, which may have better links, and then needs this node.
+//
+// The agents are not stopped, which would kill their tasks and mounts at once. Once no candidate is left, they clean up
+// as after any loss of the coordinator, and keep their data.
+func (g *group) withdraw(own string, candidates []control.Hello) (hasOtherCandidate bool) {
+	reachable := g.listReachable()
+	_ = visitAll(reachable, control.PingTimeout, func(ctx context.Context, n *node) error {
+		_, err := call(ctx, n, control.MethodWithdraw, own)
+		return err // that agent then only waits for longer
+	})
+
+	return slices.ContainsFunc(candidates, func(h control.Hello) bool {
+		return h.Node != own && slices.ContainsFunc(reachable, func(n *node) bool { return n.Node == h.Node })
+	})
 }
 
 // listPingErrs returns the argument of judgeClaim.

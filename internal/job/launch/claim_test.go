@@ -75,8 +75,8 @@ func TestSeekMajorityAfterOutage(t *testing.T) {
 		servesOther bool
 		want        claim
 	}{
-		{"a late majority wins", goneAfter, false, claimWon},
-		{"a late majority does not hide a refusal", goneAfter, true, claimRefused},
+		{"a late majority wins", control.GoneAfter, false, claimWon},
+		{"a late majority does not hide a refusal", control.GoneAfter, true, claimRefused},
 		{"the outage outlasts the patience", outage - time.Second, false, claimLost},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -104,4 +104,50 @@ func TestSeekMajorityAfterOutage(t *testing.T) {
 			})
 		})
 	}
+}
+
+// The coordinator has saved the results, and has disarmed half of the agents, but not this candidate.
+func TestCandidateLearnsThatResultsAreSaved(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := newGroup("", nil, log.New(io.Discard, "", 0))
+		defer g.close()
+		for _, a := range []http.RoundTripper{
+			cutOffAgent{backAt: time.Now().Add(time.Hour)}, &fakeAgent{}, &fakeAgent{disarmed: true},
+		} {
+			g.nodes = append(g.nodes, &node{Hello: control.Hello{Control: "agent"}, http: &http.Client{Transport: a}})
+		}
+
+		if got := g.seekMajority(control.GoneAfter); got != claimNeedless {
+			t.Errorf("the claim is %d, want %d", got, claimNeedless)
+		}
+	})
+}
+
+// An agent that serves a candidate is still armed, even if its instance has given up the coordinator.
+func TestRefusalDoesNotCountAsDisarmed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		transport := cutOffAgent{servesOther: true}
+		n := &node{Hello: control.Hello{Control: "agent"}, http: &http.Client{Transport: transport}}
+		if awaitDisarmed(ctx, n, func() bool { return true }) {
+			t.Error("the agent counts as disarmed")
+		}
+	})
+}
+
+func TestFailedCandidateStaysOnlyForAnotherThatItReaches(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := attachFakes(t, &fakeAgent{}, &fakeAgent{}, &fakeAgent{}, &fakeAgent{})
+		candidates := []control.Hello{g.nodes[0].Hello, g.nodes[1].Hello, g.nodes[2].Hello}
+
+		g.nodes[0].markLost()
+		if !g.withdraw("cn1", candidates) {
+			t.Error("cn1 leaves, although cn2 may need it")
+		}
+		g.nodes[2].markLost()
+		if g.withdraw("cn1", candidates) {
+			t.Error("cn1 stays, although it reaches no other candidate")
+		}
+	})
 }

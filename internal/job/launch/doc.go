@@ -24,6 +24,16 @@
 // A scheduler can instead start an instance of 'benchfs run' on each node ([Job.RunInstance]). Rank 0 is then the
 // coordinator, and each instance is the launcher of its own node, and runs the command there.
 //
+// # Takeover
+//
+// An agent is armed while it knows of results that await stage-out. If the coordinator is lost then, three of the
+// agents, the candidates, try in turn to replace it. A candidate claims the job by pinging all agents (claim.go). If a
+// majority admits it and none refuses, it becomes the successor, which is the new coordinator (takeover.go). If it finds
+// no majority, it withdraws. Every agent stays for as long as a candidate may need it (agent/succession.go).
+//
+// A rank is always the number of an instance. An agent that has died is relaunched by the coordinator, which is not a
+// takeover.
+//
 // # The packages
 //
 // This package is the coordinator. Each of the others imports only those that follow it here:
@@ -51,7 +61,8 @@
 //     A dead mount stays in place until they have been killed.
 //   - An agent serves one coordinator at a time, and a new coordinator needs a majority of the agents. A coordinator
 //     that finds itself replaced stops no node, unless it has saved all results (resign.go).
-//   - A request that is retried is idempotent, also if it reaches the successor of the agent that first received it.
+//   - A coordinator that has saved the results disarms at least half of the agents, so each majority knows of that.
+//   - A request that is retried is idempotent, also if the agent that first received it has been relaunched.
 //
 // # Outline of a job
 //

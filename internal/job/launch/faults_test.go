@@ -28,6 +28,7 @@ import (
 type fakeAgent struct {
 	down      atomic.Bool
 	exited    atomic.Bool
+	disarmed  bool
 	events    []string
 	usage     control.Usage
 	finalized control.FinalizeResult
@@ -64,6 +65,7 @@ func (a *fakeAgent) RoundTrip(r *http.Request) (*http.Response, error) {
 			Uncommitted: []string{"/out/recent"},
 			Events:      a.events[ping.Seen.Count:], Seen: control.EventCursor{Count: len(a.events)},
 
+			IsArmed:          !a.disarmed,
 			HasCrashedDaemon: hasCrashedDaemon,
 			RestartsDaemon:   hasCrashedDaemon && !a.hasGivenUp,
 		},

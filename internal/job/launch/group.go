@@ -129,7 +129,7 @@ func (g *group) launchNode(
 
 	// This is the first use of the address that the agent has chosen, so a failure probably means a wrong network.
 	if err := g.attach(ctx, n); err != nil {
-		n.abandoned = true
+		n.isUnattached = true
 		return fmt.Errorf("connect to the agent: %w; %s", err, control.AddressRemedy)
 	}
 	return nil
@@ -394,7 +394,7 @@ func (g *group) stop(keep bool) error {
 		// An unreachable node does not fail the job, whose results no longer depend on it. The user only has to
 		// know that data may be left there, unless the node never had an agent.
 		// With keep, leaving the data is what was wanted.
-		if !keep && n.Control != "" && !n.abandoned {
+		if !keep && n.Control != "" && !n.isUnattached {
 			g.log.Printf("%s: cannot remove the job's data: %v", n.Node, err)
 		}
 		return nil

@@ -22,10 +22,10 @@ type node struct {
 	pinging sync.Mutex          // held during a ping
 	seen    control.EventCursor // guarded by pinging
 
-	launcher    *spawn.Launcher             // of the latest agent, if it has its own in this process
-	relaunch    func(context.Context) error // nil if this process cannot replace the agent
-	relaunching sync.Mutex                  // held during relaunch
-	abandoned   bool                        // given up before the first ping, so its agent cleans up by itself
+	launcher     *spawn.Launcher             // of the latest agent, if it has its own in this process
+	relaunch     func(context.Context) error // nil if this process cannot replace the agent
+	relaunching  sync.Mutex                  // held during relaunch
+	isUnattached bool                        // given up before the first ping, so its agent cleans up by itself
 
 	// mu guards the fields below.
 	mu       sync.Mutex

@@ -27,10 +27,6 @@ import (
 	"github.com/benchfs/benchfs/internal/job/store"
 )
 
-// goneAfter is how long a candidate or successor among instances lets a lost node return before that node counts as
-// gone. Together with the time to notice the loss, each such wait delays the replacements by about a minute.
-const goneAfter = 30 * time.Second
-
 // findUnseen sets t.Unseen. stagingDirs has those of the drains to directories, in order.
 func (g *group) findUnseen(t *control.Takeover, stagingDirs []string) error {
 	probes, remove := placeProbes(t.StageOut, stagingDirs)
@@ -111,20 +107,23 @@ func (g *group) preventTakeover(ctx context.Context, timeout time.Duration, isGo
 	}
 }
 
-// awaitDisarmed disarms n's agent. It reports whether that has responded, or is gone, before ctx ends.
+// awaitDisarmed disarms n's agent. It reports whether that has succeeded, or the agent is gone, before ctx ends.
 func awaitDisarmed(ctx context.Context, n *node, isInstanceGone func() bool) bool {
 	for {
 		// Lost nodes are tried too, since one that refuses the connection has no agent to wait for.
 		callCtx, cancel := context.WithTimeout(ctx, control.PingTimeout)
 		_, err := control.MethodArm.Post(callCtx, n.peer(), nil)
 		cancel()
-		if err == nil || errors.As(err, new(control.RefusedError)) || errors.Is(err, syscall.ECONNREFUSED) {
+		if err == nil || errors.Is(err, syscall.ECONNREFUSED) {
 			return true
 		}
 
+		// An agent that refuses the request serves a candidate, and is still armed. That candidate either steps back,
+		// and the agent accepts a later attempt, or it finishes the job, for which it needs this coordinator's node.
+		//
 		// The scheduler has given up a silent node that it has replaced, and the replacement is waiting for this job to
 		// end. That is checked only after an attempt, because an agent may outlive its instance.
-		if isInstanceGone() {
+		if !errors.Is(err, control.ErrOtherCoordinator) && isInstanceGone() {
 			return true
 		}
 		if !backoff.Sleep(ctx, timing.PollInterval) {
@@ -138,10 +137,8 @@ func RunAgent(in io.Reader, out io.Writer, self, daemonProgram string) error {
 	return agent.Run(in, out, self, daemonProgram, takeOver)
 }
 
-// takeOver finishes the job as its new coordinator. If stage-out does not complete, the agents keep their data. It
-// returns false if this agent should keep serving, because another coordinator is at work or a later candidate may
-// succeed.
-func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials) (done bool) {
+// takeOver is the [agent.TakeOverFunc]. If stage-out does not complete, the agents keep their data.
+func takeOver(t *control.Takeover, failed []string, p control.Plan, credentials *auth.Credentials) (done bool) {
 	// The agent's own output went to the dead coordinator, so messages go to the job's log, if this node sees that
 	// file. They are discarded until this agent has won: a failed candidate must not write to the log of a live
 	// job.
@@ -166,33 +163,21 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 		g.add(h)
 	}
 
-	// A restart of instances removes the data that was not saved, so they wait out a short outage. In other jobs, the
-	// data stays for a salvage run, and the nodes need the time before Slurm's SIGKILL to stop cleanly.
-	isInstance := p.Host != ""
-	patience := time.Duration(0)
-	if isInstance {
-		patience = goneAfter
-	}
-	switch g.seekMajority(patience) {
+	isInstance := p.HasInstance()
+	switch g.seekMajority(control.ChoosePatience(p, failed)) {
 	case claimRefused:
 		return false
+	case claimNeedless:
+		// The agents that are still armed need not keep their data, or try in their turns.
+		_ = visitAll(g.listReachable(), control.PingTimeout, disarm) // one that misses this keeps its data
+		return true
 	case claimLost:
-		// This node may be the one that is cut off, or the job has ended without it. The nodes that it has reached are
-		// taken to be in the same minority, so they are spared their own attempts. That is wrong if only this node's
-		// links have failed; docs/STATUS.md lists that fault. They are not stopped, which would kill their tasks and
-		// mounts at once, but clean up as after any loss of the coordinator, and keep their data.
 		if isInstance {
 			g.log.SetOutput(instanceLog{g})
 			g.log.Printf("%s cannot continue with stage-out, because it reaches only %d of the %d nodes",
 				p.Node, len(g.listReachable()), len(g.nodes))
-			abandoned := *t
-			abandoned.IsAbandoned = true
-			_ = visitAll(g.listReachable(), control.PingTimeout, func(ctx context.Context, n *node) error {
-				_, err := call(ctx, n, control.MethodArm, &abandoned)
-				return err // that agent then has its own attempt
-			})
 		}
-		return true
+		return !g.withdraw(p.Node, t.ListCandidates(failed))
 	}
 
 	isRelayed := out == io.Discard && isInstance
@@ -207,7 +192,7 @@ func takeOver(t *control.Takeover, p control.Plan, credentials *auth.Credentials
 	// scheduler has given up, so only time can.
 	if isInstance && t.Voters != nil {
 		g.voters.Store(&t.Voters)
-		g.watchQuorum(func(rank int) bool { return g.nodes[rank].isLostFor(goneAfter) }, g.findVoters)
+		g.watchQuorum(func(rank int) bool { return g.nodes[rank].isLostFor(control.GoneAfter) }, g.findVoters)
 	}
 
 	// This cannot use the agent's context, which ends when g.stop reaches this very node.

@@ -16,7 +16,6 @@ import (
 	"strconv"
 	"strings"
 	"sync"
-	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -50,7 +49,7 @@ type agent struct {
 	daemon          *daemon
 	mount           *mount
 	coordinator     *control.Watch
-	takeOver        TakeOverFunc
+	succession      *succession
 	events          eventLog
 
 	fetchers *wait.Group
@@ -69,10 +68,6 @@ type agent struct {
 	client   *client.FS // for staging and fetching; connected on first use
 	executor transfer.Worker
 }
-
-// TakeOverFunc finishes a job in place of its lost coordinator. It returns false if the agent is to keep serving,
-// because another coordinator is at work or a later candidate may succeed.
-type TakeOverFunc func(*control.Takeover, control.Plan, *auth.Credentials) (done bool)
 
 // Run is the main function of an agent. It reads its plan from in and answers on out. It returns when the job
 // is over and the node is cleaned up. self and daemonProgram are the paths of benchfs and benchfsd.
@@ -98,7 +93,9 @@ func Run(in io.Reader, out io.Writer, self, daemonProgram string, takeOver TakeO
 	if err != nil {
 		return errors.Join(err, dir.Close())
 	}
-	a.takeOver = takeOver
+	a.succession.takeOver = func(t *control.Takeover, failed []string) bool {
+		return takeOver(t, failed, a.plan, a.credentials)
+	}
 
 	// From here on every return cleans up, because no other process would remove the mount and the data.
 	defer func() { err = errors.Join(err, a.cleanUp()) }()
@@ -108,8 +105,8 @@ func Run(in io.Reader, out io.Writer, self, daemonProgram string, takeOver TakeO
 
 	// An agent whose plan already has addresses replaces a dead one. It adopts what is left of the daemon and the
 	// mount before it serves requests, since a retried request would otherwise start a second of each.
-	isSuccessor := a.state.Hello.Node != ""
-	if isSuccessor && !a.succeed() {
+	isRelaunched := a.state.Hello.Node != ""
+	if isRelaunched && !a.adoptNode() {
 		return nil
 	}
 
@@ -130,18 +127,18 @@ func Run(in io.Reader, out io.Writer, self, daemonProgram string, takeOver TakeO
 	if _, err := fmt.Fprintf(out, "\n%s%s\n", control.HelloPrefix, text); err != nil {
 		return err
 	}
-	abandoned := make(chan struct{})
+	inputEnded := make(chan struct{})
 	orphaned, reportLoss := context.WithCancel(context.Background())
 	defer reportLoss()
 	go func() {
-		defer close(abandoned)
+		defer close(inputEnded)
 		for lines := bufio.NewScanner(in); lines.Scan(); {
 			if lines.Text() == control.CoordinatorLost {
 				reportLoss()
 			}
 		}
 	}()
-	a.awaitEnd(abandoned, orphaned)
+	a.awaitEnd(inputEnded, orphaned)
 	return nil
 }
 
@@ -151,7 +148,7 @@ func openNode(in io.Reader) (*nodedir.Dir, error) {
 	if err != nil {
 		return nil, err
 	}
-	if p.Host != "" {
+	if p.HasInstance() {
 		closeInherited()
 	}
 
@@ -201,6 +198,7 @@ func newAgent(dir *nodedir.Dir, self, daemonProgram string) (*agent, error) {
 	a := &agent{plan: p, state: p.State, dir: dir, livenessPipeEnd: livenessPipeEnd, stopped: make(chan struct{})}
 	a.fetchers = wait.NewGroup()
 	a.coordinator = control.NewWatch(control.LivenessPort{})
+	a.succession = &succession{plan: p, watch: a.coordinator, getState: a.getState, probe: a.probeAgent}
 	a.daemon = &daemon{plan: p, program: daemonProgram, dir: dir.Path, livenessPipe: livenessPipe, events: &a.events}
 	a.mount = &mount{
 		plan: p, program: self, dir: dir.Path, livenessPipe: livenessPipe, journal: journal, events: &a.events,
@@ -221,8 +219,8 @@ func (a *agent) updateState(change func(*control.NodeState)) {
 	change(&a.state)
 }
 
-// succeed takes over from a dead agent. It returns false if all that remains is to clean up.
-func (a *agent) succeed() bool {
+// adoptNode continues the work of a dead agent. It returns false if all that remains is to clean up.
+func (a *agent) adoptNode() bool {
 	s := a.plan.State
 	a.events.add("agent ended unexpectedly; another has taken its place")
 
@@ -253,8 +251,8 @@ func (a *agent) succeed() bool {
 
 // serve answers requests in the background, on the port of a predecessor if there was one.
 func (a *agent) serve() (shutDown func(), _ error) {
-	// The coordinator and the other agents know only the first agent's address, so a successor must have the same
-	// port. For the first agent it is empty, which selects a free one.
+	// The coordinator and the other agents know only the first agent's address, so a relaunched agent must have
+	// the same port. For the first agent it is empty, which selects a free one.
 	_, port, _ := net.SplitHostPort(a.plan.State.Hello.Control)
 	config := net.ListenConfig{KeepAliveConfig: control.KeepAlive}
 	addr := net.JoinHostPort(a.daemon.bindHost, port)
@@ -263,7 +261,7 @@ func (a *agent) serve() (shutDown func(), _ error) {
 		return nil, err
 	}
 
-	// A successor's daemon may be on another network than its agent.
+	// A relaunched agent's daemon may be on another network than the agent.
 	own := a.plan.State.Hello.Control
 	if own == "" {
 		own = localcluster.JoinPort(a.daemon.host, l.Addr().(*net.TCPAddr).Port)
@@ -283,17 +281,17 @@ func (a *agent) serve() (shutDown func(), _ error) {
 	return func() { control.ShutDownServer(server) }, nil
 }
 
-// awaitEnd returns when the node is stopped or has no coordinator left. abandoned is closed at the end of standard
+// awaitEnd returns when the node is stopped or has no coordinator left. inputEnded is closed at the end of standard
 // input, which means nothing to a job once it has begun: ssh may have lost its connection. orphaned ends if the
 // input says that the first coordinator is gone.
-func (a *agent) awaitEnd(abandoned <-chan struct{}, orphaned context.Context) {
+func (a *agent) awaitEnd(inputEnded <-chan struct{}, orphaned context.Context) {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	go func() {
 		defer cancel()
 		select {
 		case <-a.stopped:
-		case <-abandoned:
+		case <-inputEnded:
 			// Before the first ping, the end of input is the only way to learn that the start was given up. A
 			// service's agent never records a coordinator, and so always ends here.
 			if a.getState().Coordinator.ID != "" {
@@ -311,7 +309,7 @@ func (a *agent) awaitEnd(abandoned <-chan struct{}, orphaned context.Context) {
 
 	// The first ping says where the coordinator's liveness port is.
 	if a.coordinator.AwaitPing(ctx, firstPingTimeout) {
-		a.followCoordinators(ctx, orphaned)
+		a.succession.run(ctx, orphaned)
 	}
 }
 
@@ -392,6 +390,10 @@ func (a *agent) routes() http.Handler {
 		a.updateState(func(s *control.NodeState) { s.Takeover = t })
 		return control.None{}, nil
 	})
+	control.MethodWithdraw.Handle(mux, func(_ context.Context, candidate string) (control.None, error) {
+		a.succession.recordFailure(candidate)
+		return control.None{}, nil
+	})
 	control.MethodCheck.Handle(mux, func(ctx context.Context, _ control.None) (control.CheckReply, error) {
 		return a.mount.check(ctx), nil
 	})
@@ -463,6 +465,9 @@ func (a *agent) answerPing(ctx context.Context, r control.PingRequest) (reply co
 	if changed {
 		a.updateState(func(s *control.NodeState) { s.Coordinator = r.LivenessPort })
 	}
+
+	// This is read after the admission. From then on the previous coordinator is refused, and cannot disarm this agent.
+	reply.IsArmed = a.getState().Takeover != nil
 
 	reply.MountEnd = a.mount.explainEnd()
 	a.mount.update(func() { reply.SourceErrors = a.mount.status.SourceErrors })
@@ -607,110 +612,4 @@ func closeInherited() {
 			_ = unix.Close(fd)
 		}
 	}
-}
-
-// followCoordinators returns when the coordinator is gone, and so are any that take over from it.
-func (a *agent) followCoordinators(ctx, orphaned context.Context) {
-	first := a.getState().Coordinator.ID
-	untilOrphaned, cancel := context.WithCancel(ctx)
-	defer cancel()
-	context.AfterFunc(orphaned, cancel)
-
-	// An agent that serves a coordinator whose host has vanished notices that only after the outage timeout. The others
-	// must stay until then, because a takeover needs a majority. One round allows for that agent's late start of its
-	// count, and another for its turn. The limit keeps rivals from occupying each other, and the nodes, forever.
-	patience := a.plan.Outage + 2*control.TakeoverRound
-
-	// This leaves out the time in which the agent has served a coordinator. An outage hours ago has therefore used up
-	// only as much patience as it has lasted.
-	var spentOnAttempts time.Duration
-	for {
-		// This returns at once in all rounds after orphaned has ended. A ping from before the loss may still be
-		// pending, and lead back here.
-		a.coordinator.AwaitLoss(untilOrphaned, a.plan.Outage)
-
-		// orphaned does not say that a new coordinator is gone too. But the scheduler's next run may be waiting for
-		// this node, and nothing would tell us if the new one's host vanished as well. So it may be silent only for
-		// LostAfter, the time after which it would likewise continue without this node.
-		if orphaned.Err() != nil && a.getState().Coordinator.ID != first {
-			a.coordinator.AwaitLoss(ctx, min(a.plan.Outage, control.LostAfter))
-		}
-
-		// Unless the agent is armed, there are no results to save, and it can clean up at once.
-		t := a.getState().Takeover
-		if t == nil || t.IsAbandoned || ctx.Err() != nil {
-			return
-		}
-
-		rank := t.FindRank(a.plan.Node)
-
-		// A ping means that there is a new coordinator, which can be lost in its turn.
-		if rank >= control.NumCandidates {
-			if !a.awaitSuccessor(ctx, t.ListCandidates(), patience) {
-				return
-			}
-			continue
-		}
-
-		// Candidates that started together would each win some agents, and all give up. So each leaves those before
-		// it time to ping it. One that has been refused waits until all others have had their turn.
-		delay := time.Duration(rank) * control.TakeoverDelay
-		if spentOnAttempts > 0 {
-			delay += control.TakeoverRound
-		}
-		if a.coordinator.AwaitPing(ctx, delay) {
-			continue
-		}
-		if spentOnAttempts > patience {
-			return
-		}
-		spentOnAttempts += delay + control.AttachTimeout
-
-		// AwaitPing also returns false if ctx has ended. The node has then been stopped, and there is no job to
-		// take over.
-		if ctx.Err() != nil || a.takeOver(t, a.plan, a.credentials) {
-			return
-		}
-	}
-}
-
-// awaitSuccessor keeps an agent that is no candidate running for one that is. It reports whether a ping has arrived
-// within limit, and gives up sooner once no candidate is left.
-//
-// A fixed time would not do. A candidate may learn of the loss minutes after this agent, or be refused and try again.
-// But without any candidate, this agent must stop its node before the scheduler's SIGKILL.
-func (a *agent) awaitSuccessor(ctx context.Context, candidates []control.Hello, limit time.Duration) bool {
-	for waited := time.Duration(0); waited < limit; waited += control.TakeoverRound {
-		if a.coordinator.AwaitPing(ctx, control.TakeoverRound) {
-			return true
-		}
-		if !a.isAnyRunning(ctx, candidates) {
-			break
-		}
-	}
-
-	// A ping may have arrived during the last check.
-	return a.coordinator.TakePing()
-}
-
-// isAnyRunning reports whether one of the agents responds.
-func (a *agent) isAnyRunning(ctx context.Context, agents []control.Hello) bool {
-	ctx, cancel := context.WithTimeout(ctx, control.PingTimeout)
-	defer cancel()
-	caller := &http.Client{Transport: &http.Transport{
-		TLSClientConfig: a.credentials.TLSConfig(), DisableKeepAlives: true,
-	}}
-
-	var hasResponded atomic.Bool
-	var calls sync.WaitGroup
-	for _, h := range agents {
-		calls.Go(func() {
-			if _, err := control.MethodEcho.Post(ctx, control.Peer{Addr: h.Control, HTTP: caller}, nil); err == nil {
-				hasResponded.Store(true)
-				cancel()
-			}
-		})
-	}
-	calls.Wait()
-	return hasResponded.Load()
 }

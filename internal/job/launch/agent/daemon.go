@@ -85,7 +85,7 @@ func (d *daemon) httpAddr() string {
 	return localcluster.JoinPort(d.host, d.port+1)
 }
 
-// reservePorts chooses the daemon's address. A service keeps the one it has, and so does an agent's successor.
+// reservePorts chooses the daemon's address. A service keeps the one it has, and so does a relaunched agent.
 func (d *daemon) reservePorts() (err error) {
 	// This is needed even if the daemon has an address already, because the agent's own server uses the host too.
 	d.host, d.bindHost, err = chooseHost(d.plan)

@@ -126,7 +126,7 @@ func (m *mount) start(ctx context.Context, r control.MountRequest, servers []str
 		m.bare = bare
 	})
 	m.watchers.Go(func() { m.watch(m.watchers.Ctx, c, conn) })
-	if !m.plan.Loopback && m.plan.Host == "" {
+	if !m.plan.Loopback && !m.plan.HasInstance() {
 		m.watchers.Go(func() { m.markOOMVictims(m.watchers.Ctx) })
 	}
 	return state, nil
@@ -182,7 +182,7 @@ func (m *mount) spawn(
 		cmd.Args = append(cmd.Args, "--profile", filepath.Join(m.dir, nodedir.ProfileName))
 	}
 
-	// This must be last, because a successor finds the process by the end of its command line.
+	// This must be last, because a relaunched agent finds the process by the end of its command line.
 	cmd.Args = append(cmd.Args, "--control-dir", m.dir)
 
 	// The liveness pipe ends the mount if the agent dies. The journal is the agent's, so that it still names

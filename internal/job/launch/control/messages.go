@@ -40,6 +40,7 @@ type PingRequest struct {
 type PingReply struct {
 	HasCrashedDaemon bool // the daemon has crashed at some time, and may be running again
 	RestartsDaemon   bool // it has, and the agent has not given up on it
+	IsArmed          bool // the agent has a [Takeover], and so knows of results that await stage-out
 
 	Events      []string // those after the request's cursor
 	Seen        EventCursor

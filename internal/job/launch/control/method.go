@@ -49,6 +49,9 @@ const (
 
 	MethodListUnseen Method[map[int]store.RawString, []int] = "/unseen"
 
+	// MethodWithdraw says that the candidate on the named node has found no majority, and will not try again.
+	MethodWithdraw Method[string, None] = "/withdraw"
+
 	// MethodRemoveDeadMount detaches the mount on a directory if the mount's process has exited, and otherwise does
 	// nothing. MethodMount includes that step.
 	MethodRemoveDeadMount Method[string, None] = "/remove-dead-mount"

@@ -58,6 +58,9 @@ type Plan struct {
 	Step *StepPlans
 }
 
+// HasInstance reports whether an instance of 'benchfs run' on the agent's own host starts that agent.
+func (p Plan) HasInstance() bool { return p.Host != "" }
+
 // OpenCredentials returns the credentials with which the coordinator and the agents authenticate each other.
 func (p *Plan) OpenCredentials() (*auth.Credentials, error) {
 	if p.Prepared {

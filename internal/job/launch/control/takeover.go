@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
@@ -19,9 +20,6 @@ type Takeover struct {
 	Salvage  SalvageAdvice
 
 	AttachRequests int // see Job
-
-	// IsAbandoned means that a candidate has found no majority, and that no other should try.
-	IsAbandoned bool
 
 	// Voters names the nodes that replicated the metadata at the job's start. It is nil if that is unknown.
 	Voters []string
@@ -49,7 +47,27 @@ const (
 
 	// TakeoverRound is the time in which all candidates have a turn, with the margin of one more.
 	TakeoverRound = (NumCandidates + 1) * TakeoverDelay
+
+	// GoneAfter is how long the nodes of a job with instances let a silent node return during a takeover, before that
+	// node counts as gone. Together with the time to notice the loss, such a wait delays the replacements by about a
+	// minute.
+	GoneAfter = 30 * time.Second
 )
+
+// ChoosePatience returns how long an agent waits for silent nodes while its job has no coordinator, and at least
+// AttachTimeout. A candidate waits for its majority, and any other agent for a candidate. failed names the candidates
+// that have found no majority.
+func ChoosePatience(p Plan, failed []string) time.Duration {
+	// A restart of instances removes the data that was not saved, so they wait out an outage. They do so only once,
+	// since the replacements of the silent nodes are idle meanwhile, and a failed candidate has already waited.
+	if p.HasInstance() && len(failed) == 0 {
+		return GoneAfter
+	}
+
+	// In other jobs, the data stays for a salvage run, and the nodes need the time before Slurm's SIGKILL to stop
+	// cleanly.
+	return AttachTimeout
+}
 
 // SelectOutputs returns the outputs that a node can save, and an error about the others if there are any.
 func (t *Takeover) SelectOutputs(node string) (specs []stage.Spec, err error) {
@@ -72,14 +90,15 @@ func (t *Takeover) SelectOutputs(node string) (specs []stage.Spec, err error) {
 	return specs, err
 }
 
-// FindRank returns a node's turn to take over, from 0.
-func (t *Takeover) FindRank(node string) int {
+// FindTurn returns a node's place in the order in which the candidates try to take over, from 0.
+func (t *Takeover) FindTurn(node string) int {
 	return slices.IndexFunc(t.sortAgents(), func(h Hello) bool { return h.Node == node })
 }
 
-// ListCandidates returns the agents whose rank is below NumCandidates.
-func (t *Takeover) ListCandidates() []Hello {
-	return t.sortAgents()[:min(len(t.Agents), NumCandidates)]
+// ListCandidates returns the agents whose turn is below NumCandidates, except for those on the failed nodes.
+func (t *Takeover) ListCandidates(failed []string) []Hello {
+	candidates := t.sortAgents()[:min(len(t.Agents), NumCandidates)]
+	return slices.DeleteFunc(candidates, func(h Hello) bool { return slices.Contains(failed, h.Node) })
 }
 
 // sortAgents returns the agents in the order of their turns. Those that can save the most outputs come first. All

@@ -16,7 +16,7 @@ import (
 )
 
 // A node's directory is on its first drive. On each extra drive it has another of the same form, which holds only
-// chunks. Numbered symlinks in the first are the one record of those, so a successor or a salvage run needs no other.
+// chunks. Numbered symlinks in the first are the one record of those, for a relaunched agent and for a salvage run.
 
 func nameDriveLink(nodePath string, i int) string {
 	return filepath.Join(nodePath, fmt.Sprint("drive", i+2))

@@ -109,7 +109,7 @@ func (d *Dir) Remove() error {
 		}
 	}
 
-	// The links go last, so that a successor can finish the removal.
+	// The links go last, so that a relaunched agent can finish the removal.
 	err := d.removeDrives()
 	return errors.Join(err, os.RemoveAll(d.Path))
 }
