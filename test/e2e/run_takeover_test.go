@@ -232,3 +232,28 @@ func TestLaterCandidateFindsMajority(t *testing.T) {
 	j.expectExit(interrupted, "", 1, 2, 3, 4)
 	j.expectSaved(0, 1, 2, 3, 4)
 }
+
+// The commands get all of --grace, although the node of rank 0 is lost. A user can stop waiting for them with two
+// interrupts, after which the node still finishes its part of the job.
+func TestSuccessorWaitsForGracePeriod(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newPerNodeJob(t)
+	const line = byDirectory + `--grace 2m --replicas 3 --stage-out out -- sh -ec 'cd $BENCHFS_MOUNT
+		if [ $NODE_RANK = 1 ]; then trap "sleep 25; echo saved >1; exit" TERM; fi
+		echo started; while :; do sleep 0.1; done'`
+	j.awaitOutput("started", j.startAll(line)...)
+	j.Hosts[0].Signal(hosts.Any, syscall.SIGKILL)
+	j.awaitOutput("rank1 continues with stage-out", 1)
+
+	j.Hosts[2].Signal(hosts.Coordinator, syscall.SIGINT)
+	j.awaitOutput("interrupt again", 2)
+	j.Hosts[2].Signal(hosts.Coordinator, syscall.SIGINT)
+	j.expectExit(interrupted, "", 2)
+	if j.home.read("out/1") != "" {
+		t.Error("rank 2 has waited for the stage-out despite two interrupts")
+	}
+
+	j.expectExit(interrupted, "", 1)
+	j.expectSaved(1)
+	j.home.await("the nodes to stop", func() bool { return len(j.Hosts[2].ListProcesses()) == 0 })
+}

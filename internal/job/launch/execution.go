@@ -85,7 +85,10 @@ func (e *execution) run(signals <-chan os.Signal) (status int, _ error) {
 	s := newFinalizer(g, j.StageOut)
 	s.listLeftovers = listLeftovers
 	hasWaited := s.awaitWriters(waiting, patience)
-	e.update(func(l *lifecycle) { l.beginSaving(hasWaited) })
+	e.update(func(l *lifecycle) {
+		l.beginSaving(hasWaited)
+		s.isStopped = l.stoppedBy != notStopped
+	})
 	e.background.finish(finishing, &record)
 
 	happened, finishErr := e.finish(finishing, waiting, s, record)

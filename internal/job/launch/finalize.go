@@ -61,21 +61,35 @@ type finalizer struct {
 	endings map[*node]*ending
 	start   time.Time
 
+	// degradedLimit bounds the waits before stage-out while a node is lost, from start on.
+	degradedLimit time.Duration
+	isStopped     bool // the job was told to end, so --grace limits the wait for writers, and not --linger
+
 	listLeftovers func() []string // describes the descendants of the command; nil if this process has run none
 	leftovers     []string        // its last result
 }
 
 func newFinalizer(g *group, specs []stage.Spec) *finalizer {
 	s := &finalizer{g: g, specs: specs, endings: map[*node]*ending{}, start: time.Now()}
+	s.degradedLimit = degradedTimeout
 	for _, n := range g.nodes {
 		s.endings[n] = &ending{}
 	}
 	return s
 }
 
-// isOutOfTime reports whether a node is lost, and the waits before stage-out have used up degradedTimeout.
+// allowGrace is for a successor, whose wait for writers includes the grace period of the commands. The node of the lost
+// coordinator is usually lost too, but that must not cut short what the user has asked for. The mounts keep the time
+// for their commits that the default grace period leaves them.
+func (s *finalizer) allowGrace(grace time.Duration) {
+	const forCommits = 2 * time.Second
+	s.degradedLimit = max(degradedTimeout, grace+forCommits)
+	s.isStopped = true
+}
+
+// isOutOfTime reports whether a node is lost, and the waits before stage-out have used up degradedLimit.
 func (s *finalizer) isOutOfTime() bool {
-	return !s.g.isWhole() && time.Since(s.start) > degradedTimeout
+	return !s.g.isWhole() && time.Since(s.start) > s.degradedLimit
 }
 
 // awaitWriters waits until no node has a task or an open result. It gives up when timeout has passed, ctx is
@@ -121,8 +135,8 @@ func (s *finalizer) awaitWriters(ctx context.Context, timeout time.Duration) (ha
 // describeLimit says for how long awaitWriters will wait with that timeout.
 func (s *finalizer) describeLimit(timeout time.Duration) string {
 	limit := timeout.Round(time.Second).String()
-	if !s.g.isWhole() && timeout > degradedTimeout {
-		return fmt.Sprintf("%v (%s if the lost nodes return)", degradedTimeout, limit)
+	if !s.g.isWhole() && timeout > s.degradedLimit {
+		return fmt.Sprintf("%v (%s if the lost nodes return)", s.degradedLimit, limit)
 	}
 	return limit
 }
@@ -400,8 +414,11 @@ func (s *finalizer) assessWriters(v *verdict, node string, e *ending) {
 		v.warnings = append(v.warnings, fmt.Sprintf("%s: no longer waiting for %s", node, abbreviate(left)))
 	}
 	if len(files) > 0 {
-		v.problems = append(v.problems, fmt.Errorf("%s: a background process had not finished writing. "+
-			"Let the command wait for it or stop it, or raise --linger", node))
+		remedy := "Let the command wait for it or stop it, or raise --linger"
+		if s.isStopped {
+			remedy = "Let it end sooner after SIGTERM, or raise --grace"
+		}
+		v.problems = append(v.problems, fmt.Errorf("%s: a background process had not finished writing. %s", node, remedy))
 	}
 }
 

@@ -82,9 +82,9 @@ var errRank0Lost = errors.New(
 
 // participate returns the job's outcome, once the command and the agents have ended. contact ends when rank 0 is gone.
 func (a *participant) participate(contact context.Context, exchange exchangeFunc) outcome {
-	var tasks sync.WaitGroup
+	var command, agents sync.WaitGroup
 	ctx, release := context.WithCancel(context.Background())
-	tasks.Go(func() { a.superviseCommand(ctx) })
+	command.Go(func() { a.superviseCommand(ctx) })
 	terminate := sync.OnceFunc(func() { close(a.terminate) })
 
 	var last orders
@@ -96,7 +96,7 @@ func (a *participant) participate(contact context.Context, exchange exchangeFunc
 		}
 		if o.Plan != nil && o.Launches > last.Launches {
 			nodeDir = filepath.Join(o.Plan.Dir, o.Plan.Node)
-			tasks.Go(func() { a.runAgent(ctx, o.Launches, *o.Plan) })
+			agents.Go(func() { a.runAgent(ctx, o.Launches, *o.Plan) })
 		}
 
 		// After an outage, several orders arrive together. The command must then not start at all, since the mount
@@ -121,7 +121,8 @@ func (a *participant) participate(contact context.Context, exchange exchangeFunc
 	// A container or a Slurm task ends with this process. So it must outlast the agent, which may have to stage out.
 	terminate()
 	release()
-	tasks.Wait()
+	command.Wait()
+	a.awaitAgents(&agents)
 	if last.Outcome != nil {
 		return *last.Outcome
 	}
@@ -130,6 +131,33 @@ func (a *participant) participate(contact context.Context, exchange exchangeFunc
 		result.Reason += "\nIf stage-out has not finished, " + last.Run.Salvage
 	}
 	return result
+}
+
+// awaitAgents returns when the agents have ended, or after two interrupts. One does not suffice, since it may have been
+// meant for the command, and some schedulers send it to end a job. An agent that is left behind continues by itself.
+func (a *participant) awaitAgents(agents *sync.WaitGroup) {
+	ended := make(chan struct{})
+	go func() {
+		defer close(ended)
+		agents.Wait()
+	}()
+
+	for isOffered := false; ; {
+		select {
+		case <-ended:
+			return
+		case s := <-a.signals:
+			if s != syscall.SIGINT {
+				continue
+			}
+			if isOffered {
+				a.log.Print("no longer waiting; the node continues in the background")
+				return
+			}
+			isOffered = true
+			a.log.Print("the nodes are finishing the job; interrupt again to stop waiting for them")
+		}
+	}
 }
 
 // runAgent starts an agent, and returns when it has ended. ctx ends when rank 0 no longer coordinates the job, because
