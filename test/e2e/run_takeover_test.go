@@ -257,3 +257,23 @@ func TestSuccessorWaitsForGracePeriod(t *testing.T) {
 	j.expectSaved(1)
 	j.home.await("the nodes to stop", func() bool { return len(j.Hosts[2].ListProcesses()) == 0 })
 }
+
+// A host vanishes so late that its pings have not been missed when the stage-out ends.
+func TestHostVanishesAtEndOfStageOut(t *testing.T) {
+	tier.Require(t, tier.Long)
+	t.Parallel()
+	s := hosts.New(t, Build(t))
+	j := &localJob{t: t, dir: s.Home}
+	t.Cleanup(func() { t.Log(j.read("log")) })
+	command, err := s.Hosts[0].Start(`BENCHFS_FAILPOINTS='publish.record.before=1*sleep(2s)' exec benchfs run \
+		--scratch $SCRATCH --mount $TMPDIR/fs --hosts h1,h2,h3 --replicas 3 --stage-out out -- \
+		sh -ec 'echo saved >$BENCHFS_MOUNT/file' >log 2>&1`)
+	mustSucceed(t, err)
+	j.awaitOutput("stage-out to")
+	mustSucceed(t, s.Hosts[2].PowerOff())
+
+	if status, err := command.Wait(t.Context()); err != nil || status != interrupted {
+		t.Errorf("the job has exited with %d, %v; want %d", status, err, interrupted)
+	}
+	j.expect("out/file", "saved")
+}

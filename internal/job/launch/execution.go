@@ -196,8 +196,11 @@ func (e *execution) finish(ctx, waiting context.Context, s *finalizer, record jo
 	o := e.outputs
 	g := o.g
 	profiles, salvageable, stageErr := s.saveResults(ctx, o)
-	hasFailed := stageErr != nil && ctx.Err() == nil // the error of an abort needs no other explanation
-	i.lostNode = j.instances != nil && j.instances.HasLostInstance() || s.hasLostNode(waiting, hasFailed)
+
+	// Rank 0 asks its instances later in any case, and rides out an outage then. But a failed stage-out must be blamed on
+	// a vanished host now, before the nodes learn whether the job was interrupted. A user who has aborted wants no wait.
+	mustConfirm := (j.instances == nil || stageErr != nil) && ctx.Err() == nil
+	i.lostNode = j.instances != nil && j.instances.HasLostInstance() || s.hasLostNode(waiting, mustConfirm)
 	i.lostDestination = o.isSuperseded()
 	i.hasRival = o.hasRival(ctx)
 	o.close(salvageable)

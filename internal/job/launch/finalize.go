@@ -235,11 +235,11 @@ func (s *finalizer) finalizeNode(ctx context.Context, n *node) (control.Finalize
 
 // hasLostNode reports whether a mount has ended or was unreachable before its final commit, a node is lost now, or a
 // crashed daemon does not come back. It waits for such a daemon until rejoinTimeout has passed or waiting has ended.
-// It must follow saveResults, and hasFailed says whether that has failed.
-func (s *finalizer) hasLostNode(waiting context.Context, hasFailed bool) bool {
-	// A host that has just vanished can fail the stage-out before its pings have been missing for long enough. Each
-	// request ends when its node has either answered or counts as lost, so the test below is then up to date.
-	if hasFailed {
+// It must follow saveResults. mustConfirm says to ask all nodes first, instead of relying on their pings.
+func (s *finalizer) hasLostNode(waiting context.Context, mustConfirm bool) bool {
+	// The pings of a host that has just vanished have not been missing for long enough. Each request ends when its node
+	// has either answered or counts as lost, so the test below is then up to date.
+	if mustConfirm {
 		_ = broadcast(s.g, control.MethodEcho, nil)
 	}
 
