@@ -94,8 +94,8 @@ type participantList struct {
 	missing int
 	arrived map[string]bool // the IDs of all instances, including the refused
 
-	// candidates has the time of the first request of each instance that has found its rank taken, by ID.
-	candidates map[string]time.Time
+	// contenders has the time of the first request of each instance that has found its rank taken, by ID.
+	contenders map[string]time.Time
 
 	cause  error   // the first reason to end the job early
 	code   int     // the exit status of the first failure
@@ -107,7 +107,7 @@ type participantList struct {
 func newParticipantList(own instanceStatus) participantList {
 	a := own.Arrival
 	r := participantList{seats: make([]*seat, a.Count), missing: a.Count - 1, arrived: map[string]bool{a.ID: true}}
-	r.candidates = map[string]time.Time{}
+	r.contenders = map[string]time.Time{}
 	r.seats[0] = &seat{status: instanceStatus{Arrival: a}}
 	r.record(r.seats[0], own)
 	return r
@@ -158,10 +158,10 @@ func (r *participantList) mayBeReplacement(a arrival, now time.Time) bool {
 
 	// An instance that is alive polls every second. So any request since the new one has come proves that the rank was
 	// started twice. Silence from before does not count, since this process may itself have been suspended.
-	since, isKnown := r.candidates[a.ID]
+	since, isKnown := r.contenders[a.ID]
 	if !isKnown {
 		since = now
-		r.candidates[a.ID] = now
+		r.contenders[a.ID] = now
 	}
 	if old.heard.After(since) {
 		if r.cause == nil || r.missing > 0 {
@@ -170,7 +170,7 @@ func (r *participantList) mayBeReplacement(a arrival, now time.Time) bool {
 
 		// This job is ending, so the new instance is early for the next one. The old one may still vanish, and the end
 		// must then not wait for it.
-		r.candidates[a.ID] = now
+		r.contenders[a.ID] = now
 		return true
 	}
 	if now.Sub(since) > control.LostAfter {
