@@ -726,19 +726,26 @@ func TestRunPerNodeSuccessorReplaced(t *testing.T) {
 	tier.Require(t, tier.Long)
 	j := newPerNodeJobWithSpares(t, 2)
 
-	// The delay keeps rank 1 from finishing the job before it vanishes.
+	// The delay keeps the successor from finishing the job before it vanishes.
 	const line = byDirectory + saveOnce
 	const neverFinish = "export BENCHFS_FAILPOINTS='stage.disarm.before=sleep(1h)'; "
-	j.awaitOutput("started", j.start(0, 0, line), j.start(1, 1, neverFinish+line), j.start(2, 2, line))
+	j.awaitOutput("started", j.start(0, 0, line), j.start(1, 1, neverFinish+line), j.start(2, 2, neverFinish+line))
 	mustSucceed(t, j.Hosts[0].PowerOff())
 	next := []int{j.start(3, 0, line)}
-	j.awaitOutput("rank1 continues with stage-out", 1)
 
-	mustSucceed(t, j.Hosts[1].PowerOff())
-	next = append(next, j.start(4, 1, line))
-	j.expectExit(interrupted, "rank 0 is gone", 2)
+	// Rank 1 has the first turn, but rank 2 refuses it if that learns of the loss much later.
+	hasTakenOver := func(rank int) bool { return strings.Contains(j.readLog(rank), "continues with stage-out") }
+	j.home.await("a takeover", func() bool { return hasTakenOver(1) || hasTakenOver(2) })
+	successor, last := 1, 2
+	if hasTakenOver(2) {
+		successor, last = 2, 1
+	}
 
-	j.expectExit(0, "", append(next, j.start(2, 2, line))...)
+	mustSucceed(t, j.Hosts[successor].PowerOff())
+	next = append(next, j.start(4, successor, line))
+	j.expectExit(interrupted, "rank 0 is gone", last)
+
+	j.expectExit(0, "", append(next, j.start(last, last, line))...)
 	j.expectSaved(0, 1, 2)
 }
 

@@ -20,7 +20,7 @@ const (
 	claimWon                   // a majority of the agents serve the candidate
 	claimRefused               // an agent serves another coordinator
 	claimLost                  // no majority is within reach
-	claimNeedless              // an agent has been disarmed, so no results await stage-out
+	claimNeedless              // an agent is not armed, so no results await stage-out
 )
 
 // judgeClaim decides a claim from the error of the latest ping to each agent, in the order of the job's nodes.
@@ -61,6 +61,9 @@ func (g *group) seekMajority(patience time.Duration) claim {
 	// A coordinator that has saved the results disarms at least half of the agents before it leaves, and this candidate
 	// may be among the others. Any majority includes one that knows. Without this test, the candidate would stage out
 	// again from what is left of the cluster, and report results as lost that have arrived.
+	//
+	// An agent is also unarmed if the coordinator has died while arming them. The command has not started then, so
+	// there are no results either.
 	isDisarmed := func(n *node) bool { return !n.getLastPing().IsArmed }
 	if c != claimRefused && slices.ContainsFunc(g.listReachable(), isDisarmed) {
 		return claimNeedless

@@ -29,7 +29,8 @@
 // An agent is armed while it knows of results that await stage-out. If the coordinator is lost then, three of the
 // agents, the candidates, try in turn to replace it. A candidate claims the job by pinging all agents (claim.go). If a
 // majority admits it and none refuses, it becomes the successor, which is the new coordinator (takeover.go). If it finds
-// no majority, it withdraws. Every agent stays for as long as a candidate may need it (agent/succession.go).
+// no majority, it withdraws, and stays only if it has reached another candidate. The other agents stay for as long as
+// a candidate responds (agent/succession.go).
 //
 // A rank is always the number of an instance. An agent that has died is relaunched by the coordinator, which is not a
 // takeover.
@@ -61,7 +62,8 @@
 //     A dead mount stays in place until they have been killed.
 //   - An agent serves one coordinator at a time, and a new coordinator needs a majority of the agents. A coordinator
 //     that finds itself replaced stops no node, unless it has saved all results (resign.go).
-//   - A coordinator that has saved the results disarms at least half of the agents, so each majority knows of that.
+//   - A candidate that reaches an unarmed agent does not stage out. 'benchfs run' waits until it has disarmed half of
+//     the agents, unless they are gone or stay unreachable. Each majority then knows that the results are saved.
 //   - A request that is retried is idempotent, also if the agent that first received it has been relaunched.
 //
 // # Outline of a job

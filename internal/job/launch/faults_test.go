@@ -257,6 +257,32 @@ func TestWaitForWritersNamesItsLimit(t *testing.T) {
 	}
 }
 
+// With a node lost, a successor gives writers all of the grace period, but does not give its rest to a hung commit.
+func TestSuccessorSpendsGraceOnlyOnWriters(t *testing.T) {
+	const grace = time.Minute
+	for _, c := range []struct {
+		tasks []control.Task
+		want  time.Duration
+	}{
+		{nil, degradedTimeout},
+		{[]control.Task{{Name: "writer"}}, grace + 2*time.Second},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			lost := &fakeAgent{}
+			g := attachFakes(t, &fakeAgent{usage: control.Usage{Tasks: c.tasks}}, lost)
+			lost.exited.Store(true)
+			time.Sleep(2 * control.LostAfter)
+
+			s := newFinalizer(g, []stage.Spec{{Path: "/out"}})
+			s.awaitGrace(t.Context(), grace)
+			s.finalize(t.Context())
+			if waited := time.Since(s.start); waited < c.want || waited > c.want+2*time.Second {
+				t.Errorf("%+v: stage-out begins after %v", c, waited)
+			}
+		})
+	}
+}
+
 func TestRemovedMountIsALoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		removed := control.FinalizeResult{Flushed: true, Ended: "unmounted"}

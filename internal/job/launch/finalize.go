@@ -78,13 +78,17 @@ func newFinalizer(g *group, specs []stage.Spec) *finalizer {
 	return s
 }
 
-// allowGrace is for a successor, whose wait for writers includes the grace period of the commands. The node of the lost
-// coordinator is usually lost too, but that must not cut short what the user has asked for. The mounts keep the time
-// for their commits that the default grace period leaves them.
-func (s *finalizer) allowGrace(grace time.Duration) {
-	const forCommits = 2 * time.Second
-	s.degradedLimit = max(degradedTimeout, grace+forCommits)
+// awaitGrace is awaitWriters for a successor, whose wait includes the grace period of the commands. The node of the
+// lost coordinator is usually lost too, but that must not cut short what the user has asked for.
+func (s *finalizer) awaitGrace(ctx context.Context, grace time.Duration) {
 	s.isStopped = true
+	s.degradedLimit = max(degradedTimeout, grace)
+	s.awaitWriters(ctx, grace)
+
+	// What the commands have not used must not go to a commit that hangs, since SIGKILL may come before stage-out. But
+	// the mounts always get the time that the default grace period leaves them.
+	const forCommits = 2 * time.Second
+	s.degradedLimit = max(degradedTimeout, time.Since(s.start)+forCommits)
 }
 
 // isOutOfTime reports whether a node is lost, and the waits before stage-out have used up degradedLimit.

@@ -198,7 +198,6 @@ func takeOver(t *control.Takeover, failed []string, p control.Plan, credentials 
 	// This cannot use the agent's context, which ends when g.stop reaches this very node.
 	ctx := context.Background()
 	s := newFinalizer(g, t.StageOut)
-	s.allowGrace(p.Grace)
 
 	// The coordinator's death has sent SIGTERM to the command, so its tasks get the grace period, as after any
 	// termination.
@@ -218,7 +217,7 @@ func takeOver(t *control.Takeover, failed []string, p control.Plan, credentials 
 		}
 		close(served)
 	})
-	s.awaitWriters(ctx, p.Grace)
+	s.awaitGrace(ctx, p.Grace)
 	endWait()
 
 	// The last round must not overlap one for space.

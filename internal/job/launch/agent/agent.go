@@ -394,6 +394,7 @@ func (a *agent) routes() http.Handler {
 		a.succession.recordFailure(candidate)
 		return control.None{}, nil
 	})
+	control.MethodProbeCandidate.Handle(mux, a.succession.answerProbe)
 	control.MethodCheck.Handle(mux, func(ctx context.Context, _ control.None) (control.CheckReply, error) {
 		return a.mount.check(ctx), nil
 	})
@@ -466,7 +467,7 @@ func (a *agent) answerPing(ctx context.Context, r control.PingRequest) (reply co
 		a.updateState(func(s *control.NodeState) { s.Coordinator = r.LivenessPort })
 	}
 
-	// This is read after the admission. From then on the previous coordinator is refused, and cannot disarm this agent.
+	// This is read after the admission. From then on, new requests of the previous coordinator are refused.
 	reply.IsArmed = a.getState().Takeover != nil
 
 	reply.MountEnd = a.mount.explainEnd()

@@ -78,6 +78,20 @@ func TestAgentProtocol(t *testing.T) {
 		t.Errorf("events = %q, want the agent's event, once", got)
 	}
 
+	for _, takeover := range []*control.Takeover{{}, nil} {
+		_, err = control.MethodArm.Post(t.Context(), to, takeover)
+		treetest.Must(t, err)
+		reply, err := control.MethodPing.Post(t.Context(), to, control.PingRequest{})
+		if err != nil || reply.IsArmed != (takeover != nil) {
+			t.Errorf("after arming with %v, IsArmed is %t, %v", takeover, reply.IsArmed, err)
+		}
+	}
+
+	treetest.Must(t, a.probeAgent(t.Context(), control.Hello{Control: to.Addr}))
+	_, err = control.MethodWithdraw.Post(t.Context(), to, a.plan.Node)
+	treetest.Must(t, err)
+	treetest.WantError(t, a.probeAgent(t.Context(), control.Hello{Control: to.Addr}), "has withdrawn")
+
 	_, err = control.MethodStop.Post(t.Context(), to, control.StopRequest{Keep: true})
 	treetest.Must(t, err)
 	if !exists(dir.Path) {

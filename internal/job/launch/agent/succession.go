@@ -33,7 +33,7 @@ type succession struct {
 	plan     control.Plan
 	watch    coordinatorWatch
 	getState func() control.NodeState
-	probe    func(context.Context, control.Hello) error // returns nil if that agent responds
+	probe    func(context.Context, control.Hello) error // performs [control.MethodProbeCandidate]
 	takeOver func(t *control.Takeover, failed []string) (done bool)
 
 	// mu guards failed.
@@ -46,6 +46,15 @@ func (s *succession) recordFailure(candidate string) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.failed = append(s.failed, candidate)
+}
+
+// answerProbe serves [control.MethodProbeCandidate]. The sender may have missed this agent's withdrawal, and two failed
+// candidates could otherwise keep each other waiting.
+func (s *succession) answerProbe(context.Context, control.None) (control.None, error) {
+	if slices.Contains(s.listFailed(), s.plan.Node) {
+		return control.None{}, errors.New("this candidate has withdrawn")
+	}
+	return control.None{}, nil
 }
 
 func (s *succession) listFailed() []string {
@@ -102,7 +111,8 @@ func (s *succession) run(ctx, orphaned context.Context) {
 		// A candidate that has failed stays too. Only its own links may be broken, and another candidate may then need
 		// this node for its majority, for the quorum of the metadata, and for its data.
 		candidates := t.ListCandidates(s.listFailed())
-		if !slices.ContainsFunc(candidates, func(h control.Hello) bool { return h.Node == s.plan.Node }) {
+		turn := slices.IndexFunc(candidates, func(h control.Hello) bool { return h.Node == s.plan.Node })
+		if turn < 0 {
 			if !s.awaitSuccessor(ctx, candidates, limit) {
 				return
 			}
@@ -110,10 +120,13 @@ func (s *succession) run(ctx, orphaned context.Context) {
 		}
 
 		// Candidates that started together would each win some agents, and all give up. So each leaves those before
-		// it time to ping it. One that has been refused waits until all others have had their turn.
-		delay := time.Duration(t.FindTurn(s.plan.Node)) * control.TakeoverDelay
+		// it time to ping it.
+		delay := time.Duration(turn) * control.TakeoverDelay
+
+		// One that has been refused waits until all others have had their turn. Two candidates that know of different
+		// failures may have taken the same turn, so the retry uses the original order, on which all agree.
 		if spentOnAttempts > 0 {
-			delay += control.TakeoverRound
+			delay = control.TakeoverRound + time.Duration(t.FindTurn(s.plan.Node))*control.TakeoverDelay
 		}
 		if s.watch.AwaitPing(ctx, delay) {
 			continue
@@ -138,12 +151,9 @@ func (s *succession) run(ctx, orphaned context.Context) {
 // But without any candidate, this agent must stop its node before the scheduler's SIGKILL.
 func (s *succession) awaitSuccessor(ctx context.Context, candidates []control.Hello, limit time.Duration) bool {
 	// This agent rides out any outage that a candidate does, since that candidate may be waiting for this very node.
-	// The last candidate starts its wait two turns later than the first.
-	failed := s.listFailed()
-	patience := control.ChoosePatience(s.plan, failed)
-	if len(failed) == 0 {
-		patience += (control.NumCandidates - 1) * control.TakeoverDelay
-	}
+	// The last candidate starts its wait only after the turns of the others.
+	patience := control.ChoosePatience(s.plan, s.listFailed())
+	patience += time.Duration(len(candidates)-1) * control.TakeoverDelay
 
 	// The times are added up per round, so that they do not include a suspension of the whole job.
 	var waited, silence time.Duration
@@ -169,7 +179,7 @@ func (s *succession) awaitSuccessor(ctx context.Context, candidates []control.He
 	return s.watch.TakePing()
 }
 
-// probeAll returns the agents that may still be running, and whether one of them has responded.
+// probeAll returns the candidates that may still try to take over, and whether one of those has responded.
 func (s *succession) probeAll(ctx context.Context, agents []control.Hello) (left []control.Hello, hasResponse bool) {
 	ctx, cancel := context.WithTimeout(ctx, control.PingTimeout)
 	defer cancel()
@@ -186,20 +196,21 @@ func (s *succession) probeAll(ctx context.Context, agents []control.Hello) (left
 	}
 	calls.Wait()
 
-	// Without a coordinator, nobody restarts an agent that has exited.
 	for i, h := range agents {
-		if !errors.Is(errs[i], syscall.ECONNREFUSED) {
+		hasExited := errors.Is(errs[i], syscall.ECONNREFUSED) // without a coordinator, nobody relaunches it
+		hasWithdrawn := errors.As(errs[i], new(control.RefusedError))
+		if !hasExited && !hasWithdrawn {
 			left = append(left, h)
 		}
 	}
 	return left, slices.Contains(errs, nil)
 }
 
-// probeAgent returns nil if another agent responds.
+// probeAgent sends [control.MethodProbeCandidate] to another agent.
 func (a *agent) probeAgent(ctx context.Context, h control.Hello) error {
 	caller := &http.Client{Transport: &http.Transport{
 		TLSClientConfig: a.credentials.TLSConfig(), DisableKeepAlives: true,
 	}}
-	_, err := control.MethodEcho.Post(ctx, control.Peer{Addr: h.Control, HTTP: caller}, nil)
+	_, err := control.MethodProbeCandidate.Post(ctx, control.Peer{Addr: h.Control, HTTP: caller}, control.None{})
 	return err
 }

@@ -17,9 +17,22 @@ type scriptedWatch struct {
 	pingAt   time.Time
 	stop     context.CancelFunc
 	isServed bool // the successor has been admitted
+
+	coordinator string // the latest that the agent has admitted; "" is the first
+	onLoss      func() // called once, while the agent notices the loss
+}
+
+// withdraw is the failed claim of a candidate.
+func (w *scriptedWatch) withdraw(s *succession, candidate string) {
+	w.coordinator = candidate
+	s.recordFailure(candidate)
 }
 
 func (w *scriptedWatch) AwaitLoss(context.Context, time.Duration) {
+	if f := w.onLoss; f != nil {
+		w.onLoss = nil
+		f()
+	}
 	if w.isServed {
 		w.stop()
 	}
@@ -56,9 +69,8 @@ func newSuccession(t *testing.T, node string, pingAfter time.Duration) (*success
 		return true
 	}
 
-	// Only a candidate that has been admitted can withdraw.
 	s.getState = func() control.NodeState {
-		state.Coordinator.ID = fmt.Sprint(s.listFailed())
+		state.Coordinator.ID = w.coordinator
 		return state
 	}
 	return s, w, ctx
@@ -94,6 +106,7 @@ func TestAgentLeavesWithoutCandidates(t *testing.T) {
 		return ctx.Err()
 	}
 	exited := func(context.Context, control.Hello) error { return syscall.ECONNREFUSED }
+	withdrawn := func(context.Context, control.Hello) error { return control.RefusedError("withdrawn") }
 	idle := func(context.Context, control.Hello) error { return nil }
 
 	for _, c := range []struct {
@@ -103,6 +116,7 @@ func TestAgentLeavesWithoutCandidates(t *testing.T) {
 		want  time.Duration
 	}{
 		{"all have exited", "192.0.2.1", exited, 4 * time.Second},
+		{"all have withdrawn without telling this agent", "192.0.2.1", withdrawn, 4 * time.Second},
 		{"all are silent, among instances", "192.0.2.1", silent, 42 * time.Second},
 		{"all are silent, and Slurm's SIGKILL may come after 30 s", "", silent, 14 * time.Second},
 		{"none ever takes over", "", idle, 10*time.Minute + 32*time.Second},
@@ -127,7 +141,7 @@ func TestFailedCandidateStaysForTheNext(t *testing.T) {
 		attempts := 0
 		s.takeOver = func(*control.Takeover, []string) bool {
 			attempts++
-			s.recordFailure("cn1")
+			w.withdraw(s, "cn1")
 			return false
 		}
 
@@ -164,6 +178,62 @@ func TestRefusedCandidateTriesUntilOutageTimeout(t *testing.T) {
 		}
 		if last := slices.Max(attempts); last < s.plan.Outage || last > s.plan.Outage+time.Minute {
 			t.Errorf("the last attempt came after %v, want just after %v", last, s.plan.Outage)
+		}
+	})
+}
+
+// The next candidate does not wait for the turn of one that has failed, and the other agents wait for its attempt.
+func TestTurnsAfterWithdrawal(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, w, ctx := newSuccession(t, "cn2", never)
+		w.onLoss = func() { w.withdraw(s, "cn1") }
+		s.takeOver = func(*control.Takeover, []string) bool { return true }
+		start := time.Now()
+		s.run(ctx, context.Background())
+		delay := time.Since(start)
+		if delay != control.TakeoverDelay {
+			t.Errorf("cn2 has tried after %v, want only the turn of cn0", delay)
+		}
+
+		s, w, ctx = newSuccession(t, "cn3", delay+control.AttachTimeout)
+		w.onLoss = func() { w.withdraw(s, "cn1") }
+		s.probe = func(ctx context.Context, _ control.Hello) error {
+			<-ctx.Done()
+			return ctx.Err()
+		}
+		s.run(ctx, context.Background())
+		if !w.isServed {
+			t.Error("cn3 has left during the attempt of cn2")
+		}
+	})
+}
+
+func TestFailedCandidateTriesAgainAfterReturnOfFirstCoordinator(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, w, ctx := newSuccession(t, "cn1", never)
+		attempts := 0
+		s.takeOver = func(*control.Takeover, []string) bool {
+			attempts++
+			w.withdraw(s, "cn1")
+			return attempts > 1
+		}
+
+		// The first coordinator returns while this agent waits for the others, and is then lost again.
+		s.probe = func(_ context.Context, h control.Hello) error {
+			if h.Node == "cn2" {
+				w.coordinator = ""
+				w.pingAt = time.Now()
+				w.onLoss = func() {
+					w.pingAt = time.Now().Add(never)
+					w.isServed = false
+				}
+			}
+			return nil
+		}
+
+		s.run(ctx, context.Background())
+		if attempts != 2 {
+			t.Errorf("%d attempts, want one after each loss", attempts)
 		}
 	})
 }

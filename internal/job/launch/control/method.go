@@ -52,6 +52,9 @@ const (
 	// MethodWithdraw says that the candidate on the named node has found no majority, and will not try again.
 	MethodWithdraw Method[string, None] = "/withdraw"
 
+	// MethodProbeCandidate comes from another agent, and fails if the receiver has withdrawn.
+	MethodProbeCandidate Method[None, None] = "/probe-candidate"
+
 	// MethodRemoveDeadMount detaches the mount on a directory if the mount's process has exited, and otherwise does
 	// nothing. MethodMount includes that step.
 	MethodRemoveDeadMount Method[string, None] = "/remove-dead-mount"
