@@ -202,7 +202,8 @@ job has left a half-written checkpoint in place of a good one. ID names a set of
 old versions, by default the newest. 'benchfs drain kept' lists the IDs.
 
 Nothing is destroyed: the command prints another that reverses it. No cluster is
-needed. A job that is draining to DST stops with an error.`,
+needed. The undo of a drain stops a job that is draining to DST. An undo that
+could change the files of any other running drain is refused.`,
 		Example: `  benchfs drain undo ~/runs/42
   benchfs drain undo --json s3://results/run7`,
 		Args: cobra.RangeArgs(1, 2),
@@ -238,7 +239,7 @@ func undo(ctx context.Context, a *app.App, arg, id string) error {
 		if errors.Is(err, publish.ErrNotKept) {
 			hint = "'benchfs drain kept' lists the old versions. A later job that succeeds removes them.\n" +
 				"Only the user who ran the job can undo it."
-		} else if errors.Is(err, publish.ErrNested) {
+		} else if errors.Is(err, publish.ErrInUse) {
 			hint = "Nothing has been undone. Try again when that job has ended."
 		}
 		return app.WithHint(fmt.Errorf("undo in %s: %w", filetree.Quote(top), err), hint)

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/job/manifest"
 )
@@ -64,9 +65,13 @@ func testLinksAfterUndo(t *testing.T) {
 	}
 }
 
+// The drain is suspended during the undo, which would otherwise be refused.
 func TestUndoOfStageOutLeavesManifestOfDrain(t *testing.T) {
+	defer func(old time.Duration) { treeWatchPeriod = old }(treeWatchPeriod)
+	treeWatchPeriod = time.Millisecond
+
 	s := newSite(t, local)
-	j := s.drain("running")
+	j := s.drain("suspended")
 	j.publish(parseModel("a=1"), "")
 	s.open(Options{Job: "out"}).publish(parseModel("b=2"), "set")
 	_, err := Undo(j.ctx, s.location, "set")

@@ -44,6 +44,9 @@ const (
 var ErrNested = errors.New("one destination cannot be inside another while both are in use; " +
 	"choose another destination, or wait for that job to end")
 
+// ErrInUse means that [Undo] has found such a job, or one that drains to the destination of a plain stage-out.
+var ErrInUse = errors.New("the undo could destroy the only copy of a file of that job")
+
 func (d *Dest) getWatchPeriod() time.Duration {
 	if d.location.IsS3() {
 		return bucketWatchPeriod
@@ -136,7 +139,8 @@ func (d *Dest) checkAncestor(ctx context.Context, location store.Location) error
 // isOpenDrain reports whether it is an unfinished transaction of a drain, or of the undo of one.
 func (it item) isOpenDrain() bool { return it.isOpen() && (it.job.isDrain() || it.job == toolJob) }
 
-// refuseIfRunning returns [ErrNested] if a drain answers at another destination, whose work area has items.
+// refuseIfRunning returns [ErrNested] if a drain answers at another destination, whose work area has items. An undo
+// gets [ErrInUse] instead.
 func (d *Dest) refuseIfRunning(ctx context.Context, other *Dest, items []item) error {
 	owner := findOwner(items)
 	if owner.job == "" || owner.job == d.lockFile.job {
@@ -164,6 +168,11 @@ func (d *Dest) refuseIfRunning(ctx context.Context, other *Dest, items []item) e
 	d.warn(fmt.Sprintf("waiting up to %v to see whether %s still drains to %s",
 		patience.Round(time.Second), name, other.location))
 
+	refusal := ErrNested
+	if d.lockFile.job == toolJob {
+		refusal = ErrInUse
+	}
+
 	deadline := time.Now().Add(patience)
 	for time.Now().Before(deadline) && backoff.Sleep(ctx, period/pollsPerPeriod) {
 		items, err := other.listItems(ctx)
@@ -171,7 +180,7 @@ func (d *Dest) refuseIfRunning(ctx context.Context, other *Dest, items []item) e
 			return other.wrap(ignoreHidden(err)) // without an error, the job has ended meanwhile
 		}
 		if !slices.ContainsFunc(items, func(it item) bool { return it.path() == question.path() }) {
-			return fmt.Errorf("%s drains to %s, and %w", name, other.location, ErrNested)
+			return fmt.Errorf("%s drains to %s, and %w", name, other.location, refusal)
 		}
 	}
 	return ctx.Err()
@@ -222,14 +231,22 @@ func (d *Dest) CheckInner(ctx context.Context, dir string) (r Recovery, hasArea 
 	return r, true, err
 }
 
-// checkNestedUndo returns [ErrNested] if a running job drains to a directory above d, or to one below d in which the
-// undo of s changes something. Like a plain stage-out itself, its undo may run beside any drain.
+// checkNestedUndo returns [ErrInUse] if a running job drains to d, to a directory above d, or to one below d in which
+// the undo of s changes something. That job may have the only copy of a file there.
 func (d *Dest) checkNestedUndo(ctx context.Context, s *set) error {
-	if !s.item.job.isDrain() {
-		return nil
-	}
 	if err := d.checkAncestors(ctx); err != nil {
 		return err
+	}
+
+	// The undo of a drain has fenced all drains at d itself, but that of a plain stage-out has not.
+	if !s.item.job.isDrain() {
+		items, err := d.listItems(ctx)
+		if err != nil {
+			return err
+		}
+		if err := d.refuseIfRunning(ctx, d, items); err != nil {
+			return err
+		}
 	}
 
 	isChanged := map[string]bool{}
@@ -245,12 +262,55 @@ func (d *Dest) checkNestedUndo(ctx context.Context, s *set) error {
 		addWithParents(dir)
 	}
 
+	displaced, err := d.listDisplacedDirs(ctx, s)
+	if err != nil {
+		return err
+	}
+	for _, dir := range displaced {
+		isChanged[dir] = true
+	}
+
 	dirs := slices.Sorted(maps.Keys(isChanged))
 	return forEach(ctx, len(dirs), func(i int) error {
 		r, _, err := d.CheckInner(ctx, dirs[i])
 		d.relayRecovery(store.JoinAddress(d.location.Address(), dirs[i]), r)
 		return err
 	})
+}
+
+// listDisplacedDirs returns the directories at and below the paths where the undo of s puts a file. The undo moves
+// them to conflict names, and s does not know those that were created later.
+func (d *Dest) listDisplacedDirs(ctx context.Context, s *set) (dirs []string, _ error) {
+	names := slices.Sorted(maps.Keys(s.Files))
+	found := make([]*entry, len(names))
+	err := forEach(ctx, len(names), func(i int) (err error) {
+		if s.Files[names[i]].Version != None {
+			found[i], err = d.backend.statDir(ctx, names[i])
+		}
+		return ignoreDenied(err)
+	})
+	if err != nil {
+		return nil, err
+	}
+	for i, name := range names {
+		if found[i].isDir() {
+			dirs = append(dirs, name)
+		}
+	}
+
+	// The list grows during the loop.
+	for i := 0; i < len(dirs); i++ {
+		entries, err := d.backend.list(ctx, dirs[i])
+		if ignoreHidden(err) != nil {
+			return nil, err
+		}
+		for _, e := range entries {
+			if e.Mode.IsDir() {
+				dirs = append(dirs, e.Path)
+			}
+		}
+	}
+	return dirs, nil
 }
 
 func ignoreDenied(err error) error {

@@ -61,35 +61,49 @@ func testNested(t *testing.T, k kind) {
 	must(t, third.CheckOwner(third.ctx))
 }
 
-func TestUndoIsRefusedAroundAndInsideRunningDrain(t *testing.T) {
+func TestUndoIsRefusedIfItWouldChangeFilesOfRunningDrain(t *testing.T) {
 	defer func(old time.Duration) { treeWatchPeriod = old }(treeWatchPeriod)
 	treeWatchPeriod = 300 * time.Millisecond
 
-	outer := newSite(t, local)
-	inner := *outer
-	inner.location.Path += "/run"
-	expectRefusal := func(undone, running *site) {
-		j := running.open(Options{Job: "running", Exclusive: true})
-		stop := watch(t, j.Dest)
-		_, err := Undo(j.ctx, undone.location, "")
-		stop()
-		expectError(t, err, ErrNested)
+	for _, tt := range []struct {
+		name            string
+		isDrain         bool
+		undone, running string // destinations
+		before, after   string
+		want            error
+	}{
+		{"around", true, "", "/run", "run/a=1", "run/a=2", ErrInUse},
+		{"inside", true, "/run", "", "a=1", "a=2", ErrInUse},
+		{"stage-out around", false, "", "/run", "run/a=1", "run/a=2", ErrInUse},
+		{"stage-out inside", false, "/run", "", "a=1", "a=2", ErrInUse},
+		{"stage-out at the same place", false, "", "", "a=1", "a=2", ErrInUse},
+		{"directory that was a file", true, "", "/d/later/run", "d=1", "d/a=2", ErrInUse},
+		{"name of a removed file", true, "", "/run", "run=1", "a=2", ErrInUse},
+		{"directory that stays in place", true, "", "/d/later/run", "a=1", "d/a=2", nil},
+		{"elsewhere", false, "", "/run", "d/a=1", "d/a=2", nil},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			undone := newSite(t, local)
+			running := *undone
+			undone.location.Path += store.RawString(tt.undone)
+			running.location.Path += store.RawString(tt.running)
 
-		must(t, j.Close(j.ctx, false))
-		_, err = Undo(j.ctx, undone.location, "")
-		must(t, err)
-	}
-	fail := func(s *site, before, after string) {
-		j := s.open(Options{Job: "failed", Exclusive: true})
-		j.publish(parseModel(before), "")
-		j.publish(parseModel(after), "set")
-		must(t, j.Close(j.ctx, false))
-	}
+			failed := undone.open(Options{Job: "failed", Exclusive: tt.isDrain})
+			failed.publish(parseModel(tt.before), "")
+			failed.publish(parseModel(tt.after), "set")
+			must(t, failed.Close(failed.ctx, false))
 
-	fail(outer, "run/a=1", "run/a=2")
-	expectRefusal(outer, &inner)
-	fail(&inner, "b=1", "b=2")
-	expectRefusal(&inner, outer)
+			j := running.drain("running")
+			stop := watch(t, j.Dest)
+			_, err := Undo(j.ctx, undone.location, "")
+			stop()
+			expectError(t, err, tt.want)
+
+			must(t, j.Close(j.ctx, false))
+			_, err = Undo(j.ctx, undone.location, "set")
+			must(t, err)
+		})
+	}
 }
 
 // The user edits a file while its commit is interrupted. Whichever destination the next job opens, it names the edit.

@@ -32,8 +32,8 @@ type Undone struct {
 
 // Undo brings back what a set has replaced or removed, and removes what it has added. It destroys nothing, since it
 // keeps a set of its own. An empty id means the newest set of a job. If the set is a drain's, a drain that is running
-// there stops with [ErrSuperseded]. Undo returns [ErrNotKept] if there is no such set, and [ErrNested] if it would
-// change the files of a drain that is running above or below.
+// there stops with [ErrSuperseded]. Undo returns [ErrNotKept] if there is no such set, and [ErrInUse] if it would
+// change the files of any other running drain.
 func Undo(ctx context.Context, location store.Location, id string) (Undone, error) {
 	d, items, err := attach(ctx, location)
 	if err != nil {
