@@ -335,8 +335,7 @@ func (t *txn) linkToConflict(ctx context.Context, found *entry) error {
 		return err
 	}
 
-	// The name depends on the version, so a repeated step finds its own work, and a second edit gets another name.
-	aside := &duplication{from: found, to: t.dest.nameConflict(found.Path, t.item.id+found.version)}
+	aside := &duplication{from: found, to: t.nameConflictLink(found.Path, found.version)}
 	earlier, err := t.stat(ctx, aside.to)
 	if err == nil && earlier == nil {
 		err = t.duplicate(ctx, t, []*duplication{aside})
@@ -352,6 +351,11 @@ func (t *txn) linkToConflict(ctx context.Context, found *entry) error {
 
 	t.conflicts.add(Conflict{Path: found.Path, SavedAs: aside.to})
 	return checkUnchanged(ctx, t, found.Path, found)
+}
+
+// nameConflictLink depends on the version, so a repeated step finds its own work, and a second edit gets another name.
+func (t *txn) nameConflictLink(name, version string) string {
+	return t.dest.nameConflict(name, t.item.id+version)
 }
 
 // checkUnchanged repeats a step's look at a path, after a copy that may have taken long.
@@ -475,8 +479,7 @@ func (t *txn) removeFile(ctx context.Context, i int) error {
 func (t *txn) moveToConflict(ctx context.Context, found *entry, name string) error {
 	stem := name
 	if found.isDir() {
-		// The dot hides it from a program that looks for checkpoint-*.
-		stem = path.Join(path.Dir(name), "."+path.Base(name))
+		stem = hideName(name)
 	}
 
 	to := t.item.id
@@ -498,6 +501,9 @@ func (t *txn) moveToConflict(ctx context.Context, found *entry, name string) err
 		return nil
 	})
 }
+
+// hideName keeps a directory from a program that looks for checkpoint-*.
+func hideName(name string) string { return path.Join(path.Dir(name), "."+path.Base(name)) }
 
 // nameConflict returns a path beside name, or in an ancestor if the key would be too long.
 func (d *Dest) nameConflict(name, seed string) string {

@@ -118,6 +118,47 @@ func testUndoConflicts(t *testing.T, k kind) {
 	}
 }
 
+// The job is killed after each change of a name, so a recovery must find the conflicts that it has not made itself.
+func TestUndoReversesConflictsOfKilledJob(t *testing.T) {
+	defer func(old int) { parallelism = old }(parallelism)
+	parallelism = 1
+
+	for _, k := range []kind{local, linkless} {
+		for point := 1; undoConflictsAfterKill(t, k, point); point++ {
+		}
+	}
+}
+
+// undoConflictsAfterKill reports whether the commit changes that many names.
+func undoConflictsAfterKill(t *testing.T, k kind, point int) (isKilled bool) {
+	s := newSite(t, k)
+	j := s.drain("job")
+	j.publish(parseModel("a=1 d/sub/f=2 gone=3"), "")
+	must(t, s.write("a", "A", false), s.write("d/sub/f", "F", false), s.write("gone", "G", false))
+	want := s.read().listPaths()
+
+	left := point
+	j.setHook(func(op operation) error {
+		if left == 0 {
+			return errCrashed
+		}
+		changesName := op.to != "" || op.call == "PUT" || op.call == "DELETE"
+		if changesName && j.isPending() && (!isInArea(op.path) || op.to != "" && !isInArea(op.to)) {
+			left--
+		}
+		return nil
+	})
+	_, killErr := commitAll(parseModel("a=4"), "set", j)
+
+	_, err := Undo(s.bind(&actor{}), s.location, "set")
+	must(t, err)
+	s.expectFiles("a=A d/sub/f=F gone=G")
+	if got := s.read().listPaths(); !slices.Equal(got, want) {
+		t.Fatalf("%s, change %d: the destination has %q, want %q", k, point, got, want)
+	}
+	return killErr != nil
+}
+
 func TestUndoRemovesConflictDirectories(t *testing.T) { testUndoConflictDirectories(t, local) }
 
 // The job removes two directories in which the owner has edited files, so both get conflict names.

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"path"
 	"slices"
+	"strings"
 
 	"github.com/cespare/xxhash/v2"
 
@@ -401,6 +402,11 @@ func (t *txn) noteNewVersions(ctx context.Context) error {
 		}
 	}
 
+	if t.recovering || t.resumed {
+		if err := t.findEarlierConflicts(ctx, s); err != nil {
+			return err
+		}
+	}
 	conflicts := t.conflicts.list()
 	conflictNames := map[string]bool{}
 	for _, c := range conflicts {
@@ -421,6 +427,48 @@ func (t *txn) noteNewVersions(ctx context.Context) error {
 		}
 	}
 	return t.saveSet(ctx, s)
+}
+
+// findEarlierConflicts adds the conflicts in which an interrupted attempt has saved a file whose old version is in s.
+// A step that is done does not meet its conflict again, and an undo would then leave the conflict name behind. No list
+// of them is stored, since those names follow from the record.
+func (t *txn) findEarlierConflicts(ctx context.Context, s *set) error {
+	return forEach(ctx, len(t.Steps), func(i int) error {
+		step := &t.Steps[i]
+		f := s.Files[step.Path]
+		if f == nil || f.Copy.Path == "" || f.Version == step.Old {
+			return nil
+		}
+
+		name := t.nameConflictLink(step.Path, f.Version)
+		if step.Remove {
+			name = t.dest.nameConflict(step.Path, t.item.id)
+		}
+		saved, err := t.stat(ctx, name)
+		if saved.hasVersion(f.Version) {
+			t.conflicts.add(Conflict{Path: step.Path, SavedAs: name})
+		}
+		if saved != nil || err != nil {
+			return ignoreDenied(err)
+		}
+
+		// The file may have left with the outermost directory that the transaction removes.
+		removed := ""
+		for dir := t.findParent(step.Path); dir.Remove; dir = t.findParent(dir.Path) {
+			removed = dir.Path
+		}
+		rest, isBelow := strings.CutPrefix(name, removed+"/")
+		if !isBelow {
+			return nil
+		}
+		moved := t.dest.nameConflict(hideName(removed), t.item.id)
+		saved, err = t.stat(ctx, moved+"/"+rest)
+		if saved.hasVersion(f.Version) {
+			t.conflicts.add(Conflict{Path: step.Path, SavedAs: saved.Path})
+			t.conflicts.add(Conflict{Path: removed, SavedAs: moved})
+		}
+		return ignoreDenied(err)
+	})
 }
 
 // addConflictDirs makes an undo remove the directories above the conflict name of a file, if they have got conflict

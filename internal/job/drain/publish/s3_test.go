@@ -251,6 +251,13 @@ func TestS3(t *testing.T) {
 	t.Run("nested", func(t *testing.T) { testNested(t, inS3) })
 	t.Run("undo", func(t *testing.T) { testUndoConflicts(t, inS3) })
 	t.Run("undo of directories", func(t *testing.T) { testUndoConflictDirectories(t, inS3) })
+	t.Run("undo after kill", func(t *testing.T) {
+		tier.Require(t, tier.Long)
+		defer func(old int) { parallelism = old }(parallelism)
+		parallelism = 1
+		for point := 1; undoConflictsAfterKill(t, inS3, point); point++ {
+		}
+	})
 	t.Run("late recovery", func(t *testing.T) { testLateRecovery(t, inS3) })
 	t.Run("appends", func(t *testing.T) { testAppendsAreNotKept(t, inS3) })
 	t.Run("room", func(t *testing.T) { testSurvivorsGiveWay(t, inS3) })
