@@ -3,7 +3,9 @@ package publish
 import (
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
+	"path"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -233,6 +235,26 @@ func TestConflictDirectoriesKeepTheirMtimes(t *testing.T) {
 			}
 		}
 	}
+}
+
+func TestLinkIsReplacedWhileOldVersionsAreCopied(t *testing.T) {
+	defer func(old int) { parallelism = old }(parallelism)
+	parallelism = 1
+
+	s := newSite(t, linkless)
+	j := s.drain("job")
+	before := parseModel("a=1 link=a")
+	before["link"] = node{id: "symlink", mode: fs.ModeSymlink | 0o777, data: []byte("a")}
+	j.publish(before, "")
+
+	j.setHook(func(op operation) error {
+		if op.call == "create" && strings.HasPrefix(op.path, setPrefix) && path.Base(op.path) == "a" {
+			must(t, s.write("link", "edit", false))
+		}
+		return nil
+	})
+	j.publish(parseModel("a=2 link=3"), "set")
+	s.expectFiles("a=2 link=3 link~=edit")
 }
 
 func TestUnreadableCopyInAnotherMountIsNoEdit(t *testing.T) {

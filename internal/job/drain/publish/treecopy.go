@@ -82,6 +82,10 @@ func (tr *tree) duplicateFile(ctx context.Context, c *duplication) error {
 	if store.IsDenied(err) || store.IsMissing(err) || errors.Is(err, io.EOF) {
 		return nil // that must not block all recovery
 	} else if err != nil {
+		// The owner may have put another kind of file there, which cannot be read in the way that was chosen.
+		if now, _ := tr.stat(ctx, c.from.Path); now != nil && now.Mode.Type() != c.from.Mode.Type() {
+			return nil
+		}
 		return err
 	}
 
