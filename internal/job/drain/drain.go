@@ -49,7 +49,7 @@ type Options struct {
 
 	IsMetered   bool          // a destination charges for requests
 	BytesPerSec int64         // the limit that the engine was given, or 0
-	Outage      time.Duration // for which a node, mount or S3 server that is away may keep writers waiting for space
+	Outage      time.Duration // for which a node, mount or destination that is away may keep writers waiting for space
 	Warn        func(string)  // gets a line for the user; required
 }
 
@@ -271,7 +271,8 @@ func (d *Drainer) roundLoop(ctx, abort context.Context) error {
 			d.monitor.status.Failures++
 		}
 		if isFull && err != nil {
-			d.space.noteFailure(time.Now(), isOutage(err) || hasNodeDown || isDestinationAway(err), d.engine.Copied())
+			isAway := isOutage(err) || hasNodeDown || isDestinationAway(err)
+			d.space.noteFailure(time.Now(), isAway, d.engine.Copied(), d.monitor.status.Backlog)
 		}
 		d.mu.Unlock()
 		periodic.Wake(d.roundEnded)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -15,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/model/snapmeta"
+	"github.com/benchfs/benchfs/internal/volume/snapshot"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -39,8 +41,9 @@ type spaceState struct {
 	rounds int64                            // that had been committed when the releaser's last complete step began
 
 	maxOutage   time.Duration
-	outageSince time.Time // since when rounds have failed for an outage and copied nothing, or zero
-	copied      int64     // by the engine, until then
+	outageSince time.Time // since when rounds have failed for an outage and got no further, or zero
+	copied      int64     // bytes, by the engine until the last of those rounds
+	backlog     int64     // the fewest bytes that one of them has left after copying some
 }
 
 func (s *spaceState) noteActivity(a snapmeta.Activity) {
@@ -60,22 +63,30 @@ func (s *spaceState) noteCommit() {
 
 // noteFailure counts a round that has failed while writers waited. They sit out an outage as the job's other calls do,
 // but a node that never returns must not hang them.
-func (s *spaceState) noteFailure(now time.Time, isOutage bool, copied int64) {
+func (s *spaceState) noteFailure(now time.Time, isOutage bool, copied, backlog int64) {
 	switch {
 	case !isOutage:
 		s.failures++
-	case s.outageSince.IsZero() || copied != s.copied:
+	case s.outageSince.IsZero():
 		s.outageSince = now
-		s.copied = copied
+		s.backlog = math.MaxInt64
+	case copied != s.copied && backlog < s.backlog:
+		// Copying alone is no progress. A broken disk can take the same data in each round, and fail only to sync it.
+		s.outageSince = now
+		s.backlog = backlog
 	case now.Sub(s.outageSince) >= s.maxOutage:
 		s.failures = maxFailures
 	}
+	s.copied = copied
 }
 
 // isDestinationAway reports whether a round has failed for an outage of a destination's server.
 func isDestinationAway(err error) bool {
 	if loss, ok := errors.AsType[*round.LossError](err); ok {
-		return slices.ContainsFunc(loss.Missing, func(m round.Missing) bool { return store.IsUnavailable(m.Err) })
+		// The source of a copy can fail with EIO too.
+		return slices.ContainsFunc(loss.Missing, func(m round.Missing) bool {
+			return store.IsUnavailable(m.Err) && !errors.Is(m.Err, snapshot.ErrLost)
+		})
 	}
 	return store.IsUnavailable(err)
 }

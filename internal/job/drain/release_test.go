@@ -2,10 +2,12 @@ package drain
 
 import (
 	"errors"
+	"io/fs"
 	"math/rand/v2"
 	"net/url"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -101,6 +103,8 @@ func TestGivesUpPromptly(t *testing.T) {
 func TestWritersWaitForOutageUpToItsTimeout(t *testing.T) {
 	busy := &snapshot.BusyError{Clients: []string{"host7"}}
 	unreachable := &url.Error{Op: "Get", Err: errors.New("connection refused")}
+	failover := &fs.PathError{Op: "open", Path: "f", Err: syscall.EIO}
+	lostData := errors.Join(snapshot.ErrLost, syscall.EIO)
 	failCopy := func(status int) error {
 		return &round.LossError{Missing: round.MissingError{{Err: minio.ErrorResponse{StatusCode: status}}}}
 	}
@@ -116,6 +120,12 @@ func TestWritersWaitForOutageUpToItsTimeout(t *testing.T) {
 		{failCopy(503), 9 * time.Minute, true},
 		{failCopy(403), time.Minute, false},
 		{failCopy(507), time.Minute, false},
+		{failover, 9 * time.Minute, true},
+		{failover, 11 * time.Minute, false},
+		{&round.LossError{Missing: round.MissingError{{Err: syscall.ESTALE}}}, 9 * time.Minute, true},
+		{&round.LossError{Missing: round.MissingError{{Err: lostData}}}, time.Minute, false},
+		{syscall.EACCES, time.Minute, false},
+		{syscall.EDQUOT, time.Minute, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			w := startSmallWorld(t, time.Second)
@@ -128,6 +138,29 @@ func TestWritersWaitForOutageUpToItsTimeout(t *testing.T) {
 				t.Errorf("with %q for %v, written = %v, want %v", tt.err, tt.outage, got, tt.want)
 			}
 		})
+	}
+}
+
+// A broken disk accepts the data of each round, and fails only when that is synced.
+func TestCopyingTheSameDataAgainDoesNotExtendAnOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := startSmallWorld(t, time.Second)
+		w.locked(func() { w.fault = syscall.EIO })
+		w.writeFile(diskBytes/2, 0)
+		if w.writeFile(diskBytes, 0) || w.disk.waited < 9*time.Minute || w.disk.waited > 11*time.Minute {
+			t.Errorf("the writer has waited for %v, want ENOSPC after the timeout", w.disk.waited)
+		}
+	})
+}
+
+func TestProgressExtendsAnOutage(t *testing.T) {
+	s := spaceState{maxOutage: time.Minute}
+	s.noteFailure(time.Now(), true, 0, 0) // before the round has found anything to copy
+	for i := range int64(10) {
+		s.noteFailure(time.Now().Add(time.Duration(i+1)*time.Minute), true, i+1, 10-i)
+	}
+	if s.failures > 0 {
+		t.Error("the drain gives up although each round gets further")
 	}
 }
 

@@ -45,6 +45,7 @@ type world struct {
 	attrs              map[string][]byte
 	warnings           []string
 	yieldUntil         time.Time
+	copied             int64 // bytes, by all rounds
 	commits            []time.Time
 	snapshotErr, fault error // fault fails commits until losses are accepted
 	hung               bool  // the destination takes no data
@@ -160,7 +161,10 @@ func (w *world) Yield(_ context.Context, d time.Duration) error {
 	return nil
 }
 
-func (w *world) Copied() int64 { return 0 }
+func (w *world) Copied() (bytes int64) {
+	w.locked(func() { bytes = w.copied })
+	return bytes
+}
 
 func (w *world) takeSnapshot(context.Context) (pendingRound, error) {
 	w.sleep(w.stall)
@@ -199,7 +203,9 @@ func (r *simulatedRound) Stage(ctx context.Context) error {
 	for r.Remaining() > 0 && backoff.Sleep(ctx, time.Second/stepsPerSec) {
 		r.w.locked(func() {
 			if !r.w.hung && !time.Now().Before(r.w.yieldUntil) {
-				r.remaining = max(r.remaining-r.w.speed/stepsPerSec, 0)
+				bytes := min(r.remaining, r.w.speed/stepsPerSec)
+				r.remaining -= bytes
+				r.w.copied += bytes
 			}
 		})
 	}

@@ -49,8 +49,19 @@ func IsPermanent(err error) bool {
 	return IsStale(err) || IsDenied(err) || isUntrusted || isViolation || slices.Contains(permanentErrnos, errno)
 }
 
-// IsUnavailable reports whether err shows that an S3 server is unreachable or busy. A full one is neither.
+// outageErrnos are what a network or FUSE file system returns while its server is away or failing over.
+var outageErrnos = []syscall.Errno{
+	syscall.EIO, syscall.ESTALE, syscall.ETIMEDOUT, syscall.ENOTCONN, syscall.ESHUTDOWN, syscall.EREMOTEIO,
+	syscall.ECONNABORTED, syscall.ECONNREFUSED, syscall.ECONNRESET, syscall.EHOSTDOWN, syscall.EHOSTUNREACH,
+	syscall.ENETDOWN, syscall.ENETUNREACH,
+}
+
+// IsUnavailable reports whether err suggests that a store's server is unreachable or busy. A full one is neither.
 func IsUnavailable(err error) bool {
+	if errno, ok := errors.AsType[syscall.Errno](err); ok && slices.Contains(outageErrnos, errno) {
+		return true
+	}
+
 	response, isResponse := errors.AsType[minio.ErrorResponse](err)
 	_, isUnanswered := errors.AsType[*url.Error](err)
 	return (isResponse || isUnanswered) && !IsPermanent(err) && response.StatusCode != http.StatusInsufficientStorage

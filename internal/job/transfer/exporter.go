@@ -37,7 +37,8 @@ type Item struct {
 type Observer struct {
 	// Done is called once for each item, unless the export ends early. Without an error, either the item is complete
 	// under its name, or equal is set; see Item.Compare. Wherever the worker has run, an error may match
-	// snapshot.ErrOffline, snapshot.ErrLost, client.ErrUnavailable, store.IsFull, store.IsDenied or an errno.
+	// snapshot.ErrOffline, snapshot.ErrLost, client.ErrUnavailable, store.IsFull, store.IsDenied, store.IsUnavailable
+	// or an errno.
 	Done func(i int, equal bool, err error)
 
 	// Summed precedes Done for an item that has been copied. It gets the checksums of all blocks of the file that

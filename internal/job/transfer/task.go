@@ -103,6 +103,8 @@ func newOutcome(r store.Receipt, err error) outcome {
 		o.Errno = syscall.ENOSPC
 	case store.IsDenied(err):
 		o.Errno = syscall.EACCES
+	case store.IsUnavailable(err):
+		o.Errno = syscall.EHOSTDOWN
 	}
 	return o
 }
