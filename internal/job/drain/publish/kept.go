@@ -230,8 +230,8 @@ func (d *Dest) MakeRoom(ctx context.Context, bytes int64) bool {
 	return d.makeRoom(ctx, demand{bytes: bytes})
 }
 
-// MakeRoomForFiles is MakeRoom for files of the given total size, which did not fit. If they would not fit anyway, it
-// spares the sets that are the most likely to have a good checkpoint.
+// MakeRoomForFiles is MakeRoom for files that did not fit, and whose data has the given size. If they would not fit
+// anyway, it spares the sets that are the most likely to have a good checkpoint.
 func (d *Dest) MakeRoomForFiles(ctx context.Context, size int64) bool {
 	// Some space was left, and a set that goes needlessly may have the last good checkpoint. A retry asks again.
 	need := demand{bytes: size / 2}

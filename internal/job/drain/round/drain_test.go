@@ -257,6 +257,27 @@ func TestFullDestinationFailsRounds(t *testing.T) {
 	}
 }
 
+// The file is larger than any disk, but has so little data that the space of the old version may suffice.
+func TestOldVersionsGiveWayToSparseFile(t *testing.T) {
+	if !failpoint.Enabled {
+		t.Skip("needs the failpoints build tag")
+	}
+
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/f=good")
+		f.start("failed", "+dst:/out")
+		f.do("/out/f=bad")
+		f.must(f.engine.Finish(f.t.Context(), FinishOptions{Failed: true}).Err())
+
+		f.start("next", "+dst:/out")
+		f.must(f.write("/out/sparse", 0, 8<<40, []byte("data")), failpoint.Set("stage.write.before", "error(ENOSPC)"))
+		defer failpoint.Set("stage.write.before", "")
+		if err := f.takeSnapshot().Stage(f.t.Context()); !errors.Is(err, ErrRetry) {
+			f.t.Errorf("got %v, want a retry after making room", err)
+		}
+	})
+}
+
 // All files have been copied, so none is named as missing, and not even the survivors can be saved.
 func TestFullDestinationSaysThatNothingWasPublished(t *testing.T) {
 	if !failpoint.Enabled {

@@ -21,6 +21,7 @@ type part struct {
 
 	items   []transfer.Item // what has to be copied
 	owners  []*file         // for each item
+	holes   []int64         // likewise, in bytes; measured only for the items that did not fit
 	garbage []string        // staged names that the round has no use for
 
 	change   *plan.Change // of a drain

@@ -282,13 +282,32 @@ func (r *Round) Stage(ctx context.Context) error {
 
 // makeRoom lets old versions and survivors give way to the files that did not fit, and reports whether any have.
 func (p *part) makeRoom(ctx context.Context) bool {
-	var bytes int64
+	var bytes, holes int64
 	for i, f := range p.owners {
 		if store.IsFull(f.err) {
 			bytes += p.items[i].Len
+			holes += p.holes[i]
 		}
 	}
-	return bytes > 0 && p.dest.MakeRoomForFiles(ctx, bytes)
+	return bytes > 0 && p.dest.MakeRoomForFiles(ctx, bytes-holes)
+}
+
+// measureHoles returns how many bytes of an item are known to be in holes. The snapshot must still hold its file.
+func (r *Round) measureHoles(ctx context.Context, item transfer.Item) (bytes int64) {
+	reader := snapshot.Open(r.engine.volume, item.File)
+	for off, end := item.Off, item.Off+item.Len; off < end; {
+		data, err := reader.SeekData(ctx, off)
+		if err != nil {
+			break
+		}
+		bytes += min(data, end) - off
+
+		off, err = reader.SeekHole(ctx, data)
+		if err != nil {
+			break
+		}
+	}
+	return bytes
 }
 
 var errMoved = errors.New("the destination has been moved or replaced while in use; move it back")
@@ -298,6 +317,7 @@ func (r *Round) stagePart(ctx context.Context, p *part) error {
 	// The garbage goes first, because the destination may lack the space for both. Some credentials cannot delete.
 	_ = p.dest.Discard(ctx, p.garbage)
 
+	p.holes = make([]int64, len(p.items))
 	err := p.exporter.Export(ctx, p.items, r.newObserver(ctx, p))
 	if err == nil {
 		r.finishSums(ctx, p)
@@ -352,6 +372,11 @@ func (r *Round) newObserver(ctx context.Context, p *part) transfer.Observer {
 			}
 		},
 		Done: func(i int, equal bool, err error) {
+			// Holes need no space in a directory. If they counted, old versions could seem too small to be of any help.
+			if store.IsFull(err) && !p.spec.IsS3() {
+				p.holes[i] = r.measureHoles(ctx, p.items[i])
+			}
+
 			f := p.owners[i]
 			mu.Lock()
 			f.err = cmp.Or(f.err, err)
