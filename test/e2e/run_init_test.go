@@ -79,3 +79,26 @@ func TestRestartedContainerRemovesItsScratchData(t *testing.T) {
 		done
 		test "$(ls scratch | wc -l)" = 5`)
 }
+
+// With hostPID or shareProcessNamespace, process 1 outlives a container. Only its root file system is new.
+func TestRestartedContainerWithSharedProcessesRemovesItsScratchData(t *testing.T) {
+	sandbox.NeedRoot(t, "create namespaces")
+	t.Parallel()
+	sh(t, t.TempDir(), `mkdir scratch layers root
+		run_in_container() {
+			unshare --mount sh -ec '
+				mount -t tmpfs tmpfs layers
+				mkdir layers/$1 layers/work
+				mount -t overlay overlay -o lowerdir=/,upperdir=$PWD/layers/$1,workdir=$PWD/layers/work root
+				for dir in /proc /sys /dev $PWD/scratch $2; do mkdir -p root$dir; mount --rbind $dir root$dir; done
+				exec chroot root env -C $PWD $2/benchfs run --nodes=1 --scratch scratch --stage-out out:/missing -- \
+					sh -ec "benchfs mkdir /results; exit 75"' sh $1 `+Build(t)+` || test $? = 75
+		}
+		run_in_container first
+		run_in_container second
+		test "$(ls scratch | wc -l)" = 1
+
+		# A user who runs the line again in the same container may still want the data.
+		run_in_container second
+		test "$(ls scratch | wc -l)" = 2`)
+}

@@ -7,7 +7,10 @@ import (
 )
 
 // Entry is one mount.
-type Entry struct{ Source, Dir, Type string }
+type Entry struct {
+	Source, Dir, Type string
+	Options           string // separated by commas, and still escaped
+}
 
 // IsBenchFS misses a mount with the option nosubtype.
 func (e Entry) IsBenchFS() bool { return strings.HasSuffix(e.Type, "benchfs") }
@@ -19,7 +22,7 @@ func Read() (all []Entry, _ error) {
 	table, err := os.ReadFile("/proc/self/mounts")
 	for line := range strings.Lines(string(table)) {
 		if f := strings.Split(line, " "); len(f) > 3 {
-			all = append(all, Entry{unescape(f[0]), unescape(f[1]), f[2]})
+			all = append(all, Entry{unescape(f[0]), unescape(f[1]), f[2], f[3]})
 		}
 	}
 	return all, err

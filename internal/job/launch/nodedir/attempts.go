@@ -6,7 +6,9 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
+	"github.com/benchfs/benchfs/internal/base/mounttable"
 	"github.com/benchfs/benchfs/internal/job/launch/control"
 	"github.com/benchfs/benchfs/internal/job/launch/process"
 )
@@ -20,18 +22,33 @@ type attempt struct {
 	CommandLine    string // see [control.Plan]
 	Hostname, Boot string
 	InitStart      uint64 // when process 1 has started; it changes with each start of a container
+	RootLayer      string // see findRootLayer
 	Instance       string // the value of [control.InstanceEnv]
 	IsKept         bool   // the job has ended for good, and has told its user to salvage the data
 }
 
 func describeAttempt(p *control.Plan) attempt {
-	// A value that cannot be read stays empty in all attempts. Without InitStart, none counts as a new container.
+	// A value that cannot be read stays empty in all attempts. Nothing then shows that a container is new.
 	hostname, _ := os.Hostname()
 	boot, _ := os.ReadFile("/proc/sys/kernel/random/boot_id")
 	return attempt{
 		CommandLine: p.CommandLine, Hostname: hostname, Boot: string(boot),
-		InitStart: process.ReadStat(1).Starttime, Instance: os.Getenv(control.InstanceEnv),
+		InitStart: process.ReadStat(1).Starttime, RootLayer: findRootLayer(), Instance: os.Getenv(control.InstanceEnv),
 	}
+}
+
+// findRootLayer returns the writable layer of the root file system if that is an overlay, and otherwise "". Kubernetes
+// gives a container a new one at each restart. Unlike InitStart, that also shows a restart if process 1 is the host's
+// or the pod's, and tells it from a mere reboot of a host without containers.
+func findRootLayer() (layer string) {
+	table, _ := mounttable.Read()
+	for _, e := range table {
+		if e.Dir == "/" {
+			_, layer, _ = strings.Cut(e.Options, "upperdir=")
+			layer, _, _ = strings.Cut(layer, ",")
+		}
+	}
+	return layer
 }
 
 // restarts reports whether a takes the place of old because a container or an instance has been restarted. No user is
@@ -43,8 +60,10 @@ func (a attempt) restarts(old attempt) bool {
 
 	// A container that a user starts by hand looks like a restart too, so only what a kill or an interruption has
 	// left is removed. The instructions for a salvage run warn of that.
-	isSameJob := a.CommandLine == old.CommandLine && a.Hostname == old.Hostname && a.Boot == old.Boot
-	return isSameJob && a.InitStart != old.InitStart && !old.IsKept
+	isSameJob := a.CommandLine == old.CommandLine && a.Hostname == old.Hostname
+	hasNewInit := a.Boot == old.Boot && a.InitStart != old.InitStart
+	hasNewRoot := a.RootLayer != old.RootLayer && a.RootLayer != "" && old.RootLayer != ""
+	return isSameJob && (hasNewInit || hasNewRoot) && !old.IsKept
 }
 
 // SaveAttempt lets a later attempt of the job recognize the directory. isKept says that the job is ending for good,
