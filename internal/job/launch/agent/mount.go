@@ -132,8 +132,8 @@ func (m *mount) start(ctx context.Context, r control.MountRequest, servers []str
 	return state, nil
 }
 
-// spawn returns once a new process has mounted. If it fails, it first waits up to timing.CleanupTimeout for
-// that process and its children.
+// spawn returns once a new process has mounted. If it fails, it first kills that process and its children, and waits up
+// to timing.CleanupTimeout for them.
 func (m *mount) spawn(
 	ctx context.Context, r control.MountRequest, servers []string,
 ) (_ *localcluster.Child, _ *fusefs.Connection, err error) {
@@ -143,9 +143,11 @@ func (m *mount) spawn(
 	if err != nil {
 		return nil, nil, err
 	}
+	var c *localcluster.Child
 	defer func() {
 		_ = descendantsEnd.Close()
 		if err != nil {
+			killHelpers(c)
 			_ = descendants.SetReadDeadline(time.Now().Add(timing.CleanupTimeout)) // pipes support deadlines
 			if _, late := io.ReadAll(descendants); late != nil {
 				const format = "fusermount is still running; if it leaves a mount behind, run 'benchfs umount %s'"
@@ -189,7 +191,7 @@ func (m *mount) spawn(
 	// the uncommitted files after the mount has crashed.
 	cmd.Stdin = m.livenessPipe
 	cmd.ExtraFiles = []*os.File{statusEnd, m.journal, socketEnd, descendantsEnd}
-	c, err := localcluster.StartLogged(cmd, m.logFile())
+	c, err = localcluster.StartLogged(cmd, m.logFile())
 
 	// With this copy of the write end open, the read below would not end when the process dies.
 	_ = statusEnd.Close()
@@ -217,12 +219,21 @@ func (m *mount) spawn(
 	return c, conn, nil
 }
 
+// killHelpers kills the process group of a mount's process, which may be nil. A fusermount in that group may be waiting
+// for a slow name service, and would mount at any later time. It is setuid, but its real user ID allows the kill.
+func killHelpers(c *localcluster.Child) {
+	if c != nil {
+		_ = syscall.Kill(-c.Process.Pid, syscall.SIGKILL) // the group is usually empty
+	}
+}
+
 // adopt takes over what is left of a predecessor's mount. dir is where that was asked to mount, or "".
 func (m *mount) adopt(dir string, state control.MountState) {
 	// The process is already exiting, since its liveness pipe has ended.
 	if c := localcluster.Adopt("--control-dir", m.dir); c != nil {
 		c.Signal(syscall.SIGCONT)
 		_ = c.Stop(control.PingTimeout) // its status is unknown
+		killHelpers(c)
 	}
 
 	// The predecessor may have mounted without having said so. No task can have started then, so the dead mount
