@@ -1,8 +1,11 @@
 package metadata
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -10,6 +13,7 @@ import (
 	"github.com/hashicorp/raft"
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/placement"
@@ -36,6 +40,9 @@ type leadership struct {
 	leaseExpiry  atomic.Int64 // no other leader can exist before this, in ns since lease.opened
 	mu           sync.Mutex
 	transferring bool // a leadership transfer has voided the lease; every read needs a quorum
+
+	// transfers counts the transfers to each follower that Raft may still be working on. mu guards it.
+	transfers map[raft.ServerID]int
 }
 
 // watchLeadership tracks leadership changes until the service stops.
@@ -59,6 +66,7 @@ func (c *Consensus) watchLeadership() {
 func (c *Consensus) beginLeadership() {
 	l := &leadership{
 		term: c.raft.CurrentTerm(), began: time.Now(), ready: make(chan struct{}), resigned: make(chan struct{}),
+		transfers: map[raft.ServerID]int{},
 	}
 	l.ctx, l.cancel = context.WithCancel(context.Background())
 
@@ -223,14 +231,60 @@ func (c *Consensus) TransferLeadership(ctx context.Context) error {
 		return err
 	}
 
+	successor, err := c.chooseSuccessor(l.term)
+	if err != nil {
+		return err
+	}
+
 	// The lease assumes that no election is under way, and this starts one. From here on, even if the transfer
 	// fails, each read in this term waits for a quorum. l.mu keeps a concurrent renewLease from extending the lease
 	// again.
 	l.mu.Lock()
 	l.transferring = true
 	l.leaseExpiry.Store(0)
+	l.transfers[successor.ID]++
 	l.mu.Unlock()
-	return c.awaitFuture(ctx, c.raft.LeadershipTransfer())
+
+	// The transfer outlasts a caller that gives up, and so must the wait for its end.
+	result := make(chan error, 1)
+	go func() {
+		transfer := c.raft.LeadershipTransferToServer(successor.ID, successor.Address)
+		result <- c.awaitFuture(context.Background(), transfer)
+		c.awaitTransferEnd(l)
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.transfers[successor.ID]--
+	}()
+	select {
+	case err := <-result:
+		return err
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// chooseSuccessor returns the voter with the longest log among those that take entries. Raft's own choice may be one
+// that is down.
+func (c *Consensus) chooseSuccessor(term uint64) (raft.Server, error) {
+	candidates := slices.DeleteFunc(c.voters(), func(s raft.Server) bool {
+		return s.ID == raft.ServerID(c.cfg.Node.ID) || c.lease.paced.isHeld(term, s.ID)
+	})
+	if len(candidates) == 0 {
+		return raft.Server{}, errors.New("no other voter is available")
+	}
+	progress := c.lease.progress
+	return slices.MaxFunc(candidates, func(a, b raft.Server) int {
+		return cmp.Compare(progress.getMatched(a.ID, term), progress.getMatched(b.ID, term))
+	}), nil
+}
+
+// awaitTransferEnd returns once Raft accepts entries again, or l has ended. Raft reports a transfer's timeout before it
+// has stopped working on it, and shows the end in no other way.
+func (c *Consensus) awaitTransferEnd(l *leadership) {
+	index := c.raft.LastIndex()
+	for backoff.Sleep(l.ctx, c.cfg.Heartbeat/10) && c.raft.LastIndex() == index {
+		c.raft.Barrier(0) // an idle cluster appends nothing else
+	}
 }
 
 // confirmLeadership returns nil if this node has been the leader from the start of l until the

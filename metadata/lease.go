@@ -28,6 +28,7 @@ type Transport interface {
 type leaderLease struct {
 	*overrideTransport
 	progress      *followerProgress
+	paced         *pacedTransport
 	addr          raft.ServerAddress
 	duration      time.Duration
 	opened        time.Time
@@ -59,15 +60,15 @@ func (c *Consensus) newLeaderLease() *leaderLease {
 
 	// The two outer transports return late on purpose, which must not count as the follower's latency.
 	t = observedTransport{t, cfg.Zones}
-	t = &pacedTransport{Transport: t, mayHold: c.mayHoldAppend, responses: map[raft.ServerID]uint64{}}
+	paced := &pacedTransport{Transport: t, mayHold: c.mayHoldAppend}
 	progress := &followerProgress{voters: c.voters}
-	t = thriftyTransport{t, progress}
+	t = thriftyTransport{paced, progress}
 
 	// The lease must be shorter than the election timeout, which is Heartbeat, or withholding votes would delay
 	// each failover. It must be longer than the interval of Raft's heartbeats, which is a tenth to a fifth of that
 	// timeout, or it would lapse between them.
 	return &leaderLease{
-		overrideTransport: &overrideTransport{Transport: t}, progress: progress,
+		overrideTransport: &overrideTransport{Transport: t}, progress: progress, paced: paced,
 		addr: raft.ServerAddress(cfg.Node.Addr), duration: cfg.Heartbeat * 3 / 10, opened: time.Now(),
 	}
 }

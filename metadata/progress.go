@@ -71,10 +71,14 @@ func (p *followerProgress) isSpareLocked(id raft.ServerID, now time.Time) bool {
 	return ahead > len(voters)/2
 }
 
-func (p *followerProgress) hasEntry(id raft.ServerID, term, index uint64) bool {
+// getMatched returns the last index that follower id has accepted in term, or 0.
+func (p *followerProgress) getMatched(id raft.ServerID, term uint64) uint64 {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.term == term && p.matched[id] >= index
+	if p.term != term {
+		return 0
+	}
+	return p.matched[id]
 }
 
 // AwaitReplication waits until the nodes of the given targets, which must be in m, have a record of every command
@@ -156,7 +160,7 @@ func (c *Consensus) awaitEntry(ctx context.Context, id placement.NodeID, term, i
 	progress.awaited.broadcast()
 	for {
 		advanced := progress.advanced.next()
-		if progress.hasEntry(raft.ServerID(id), term, index) {
+		if progress.getMatched(raft.ServerID(id), term) >= index {
 			return nil
 		}
 		select {

@@ -1,7 +1,9 @@
 package metadata
 
 import (
+	"errors"
 	"fmt"
+	"io"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -28,12 +30,32 @@ type bubbleNode struct {
 type countingTransport struct {
 	*raft.InmemTransport
 	failures     atomic.Int64
-	dropsAppends atomic.Bool // only heartbeats get through
+	dropsAppends atomic.Bool            // only heartbeats get through
+	hungFollower atomic.Value           // raft.ServerID that responds only to heartbeats
+	cutsSnapshot atomic.Pointer[func()] // is called once, before a snapshot is sent
+}
+
+func (t *countingTransport) InstallSnapshot(
+	id raft.ServerID, addr raft.ServerAddress, req *raft.InstallSnapshotRequest, resp *raft.InstallSnapshotResponse,
+	data io.Reader,
+) error {
+	if cut := t.cutsSnapshot.Swap(nil); cut != nil {
+		(*cut)()
+	}
+	return t.InmemTransport.InstallSnapshot(id, addr, req, resp, data)
 }
 
 func (t *countingTransport) AppendEntries(
 	id raft.ServerID, addr raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
 ) error {
+	if t.hungFollower.Load() == id && !isHeartbeat(req) {
+		// Like a real request, this one times out, or succeeds as soon as the disk has recovered.
+		for end := time.Now().Add(4 * bubbleHeartbeat); t.hungFollower.Load() == id; time.Sleep(bubbleHeartbeat / 10) {
+			if time.Now().After(end) {
+				return errPartitioned
+			}
+		}
+	}
 	if t.dropsAppends.Load() && !isHeartbeat(req) {
 		return errPartitioned
 	}
@@ -103,24 +125,83 @@ func (n bubbleNode) disconnect(peers []bubbleNode) {
 }
 
 func TestFollowerCatchesUpRightAfterOutage(t *testing.T) {
-	// The lengths are spread over Raft's longest pause, so that no test of it passes by luck.
-	for _, seconds := range []time.Duration{1, 5, 30, 33, 36, 39, 600} {
-		synctest.Test(t, func(t *testing.T) {
-			nodes := startBubbleCluster(t)
-			leader := nodes[0]
-			follower := nodes[2]
-			follower.disconnect(nodes)
-			if _, err := leader.Apply(t.Context(), create("file")); err != nil {
+	// Each outage is that of the last node.
+	for name, begin := range map[string]func(t *testing.T, nodes []bubbleNode){
+		"partition": func(_ *testing.T, nodes []bubbleNode) { nodes[2].disconnect(nodes) },
+		"hung disk": func(_ *testing.T, nodes []bubbleNode) {
+			nodes[0].network.hungFollower.Store(raft.ServerID("node2"))
+		},
+		"snapshot": func(t *testing.T, nodes []bubbleNode) {
+			nodes[2].disconnect(nodes)
+			compactLog(t, nodes[0])
+
+			// The follower is back just long enough for the leader to begin a snapshot.
+			nodes[0].network.cutsSnapshot.Store(new(func() { nodes[2].disconnect(nodes) }))
+			nodes[2].connect(nodes)
+			time.Sleep(bubbleHeartbeat)
+			if nodes[0].network.cutsSnapshot.Load() != nil {
+				t.Fatal("no snapshot was sent")
+			}
+		},
+		"failed transfer": func(t *testing.T, nodes []bubbleNode) {
+			// The transfer goes to the last node, since the other one lags.
+			nodes[1].disconnect(nodes)
+			if _, err := nodes[0].Apply(t.Context(), create("first")); err != nil {
 				t.Fatal(err)
 			}
-			time.Sleep(seconds * time.Second)
-
-			follower.connect(nodes)
-			time.Sleep(bubbleHeartbeat)
-			if got, want := follower.Position(), leader.Position(); got != want {
-				t.Errorf("after an outage of %d s, the follower is at %v, and the leader at %v", seconds, got, want)
+			nodes[2].disconnect(nodes)
+			if nodes[0].Raft.TransferLeadership(t.Context()) == nil {
+				t.Fatal("the transfer has succeeded")
+			}
+			nodes[1].connect(nodes[:1])
+			time.Sleep(2 * bubbleHeartbeat)
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			// The lengths are spread over Raft's longest pause, so that no test of it passes by luck.
+			for _, seconds := range []time.Duration{1, 5, 30, 33, 36, 39, 100} {
+				synctest.Test(t, func(t *testing.T) { expectCatchUp(t, begin, seconds*time.Second) })
 			}
 		})
+	}
+}
+
+func TestFollowerCatchesUpRightAfterLongOutage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		expectCatchUp(t, func(_ *testing.T, nodes []bubbleNode) { nodes[2].disconnect(nodes) }, 10*time.Minute)
+	})
+}
+
+func expectCatchUp(t *testing.T, beginOutage func(*testing.T, []bubbleNode), outage time.Duration) {
+	nodes := startBubbleCluster(t)
+	leader := nodes[0]
+	follower := nodes[2]
+	beginOutage(t, nodes)
+	if _, err := leader.Apply(t.Context(), create("file")); err != nil {
+		t.Fatal(err)
+	}
+	time.Sleep(outage)
+
+	follower.connect(nodes)
+	leader.network.hungFollower.Store(raft.ServerID(""))
+	time.Sleep(bubbleHeartbeat)
+	if got, want := follower.Position(), leader.Position(); got != want {
+		t.Errorf("after an outage of %v, the follower is at %v, and the leader at %v", outage, got, want)
+	}
+}
+
+// compactLog makes the leader drop entries that a disconnected follower lacks.
+func compactLog(t *testing.T, leader bubbleNode) {
+	for i := range 3 {
+		if _, err := leader.Apply(t.Context(), create(fmt.Sprint("compacted", i))); err != nil {
+			t.Fatal(err)
+		}
+	}
+	r := leader.Raft.raft
+	config := r.ReloadableConfig()
+	config.TrailingLogs = 0
+	if err := errors.Join(r.ReloadConfig(config), r.Snapshot().Error()); err != nil {
+		t.Fatal(err)
 	}
 }
 
@@ -162,7 +243,19 @@ func TestReplicationToUnreachableFollowerEnds(t *testing.T) {
 	}
 }
 
-// While no entry reaches any follower, Raft chooses the first one for each transfer, although that one is down.
+// Raft's own choice would be the first follower, whose log is as long as the other's.
+func TestTransferAvoidsUnreachableFollower(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startBubbleCluster(t)
+		nodes[1].disconnect(nodes)
+		time.Sleep(bubbleHeartbeat)
+		if err := nodes[0].Raft.TransferLeadership(t.Context()); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+// While no entry reaches any follower, no transfer can succeed.
 func TestFailedTransfersDoNotBlockCommands(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		nodes := startBubbleCluster(t)
@@ -185,13 +278,38 @@ func TestFailedTransfersDoNotBlockCommands(t *testing.T) {
 	})
 }
 
-// rejectingTransport fails all appends, and rejects all heartbeats.
+// Both transfers begin before the append to the hung follower has timed out. The first fills Raft's queue for that
+// follower, and the second waits behind it.
+func TestTransfersToHungFollowerDoNotBlockCommands(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		nodes := startBubbleCluster(t)
+		leader := nodes[0]
+		nodes[1].disconnect(nodes)
+		time.Sleep(bubbleHeartbeat)
+		leader.network.hungFollower.Store(raft.ServerID("node2"))
+		go func() { _, _ = leader.Apply(t.Context(), create("pending")) }()
+		for range 2 {
+			time.Sleep(bubbleHeartbeat / 2)
+			if leader.Raft.TransferLeadership(t.Context()) == nil {
+				t.Fatal("a transfer has succeeded")
+			}
+		}
+
+		nodes[1].connect(nodes)
+		time.Sleep(time.Minute)
+		if _, err := leader.Apply(t.Context(), create("file")); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+// rejectingTransport fails all appends after an entry, and rejects all other requests.
 type rejectingTransport struct{ Transport }
 
 func (rejectingTransport) AppendEntries(
 	_ raft.ServerID, _ raft.ServerAddress, req *raft.AppendEntriesRequest, _ *raft.AppendEntriesResponse,
 ) error {
-	if isHeartbeat(req) {
+	if req.PrevLogEntry == 0 {
 		return nil
 	}
 	return errPartitioned
@@ -200,8 +318,8 @@ func (rejectingTransport) AppendEntries(
 func TestRejectedHeartbeatResumesReplication(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		transport := &pacedTransport{
-			Transport: rejectingTransport{}, responses: map[raft.ServerID]uint64{},
-			mayHold: func(uint64, raft.ServerID) (<-chan struct{}, bool) { return nil, true },
+			Transport: rejectingTransport{},
+			mayHold:   func(uint64, raft.ServerID) (<-chan struct{}, bool) { return nil, true },
 		}
 		var hasReturned atomic.Bool
 		go func() {

@@ -69,7 +69,7 @@ func TestAwaitedFollowerDoesNotPause(t *testing.T) {
 			}
 		}()
 		synctest.Wait()
-		if p.hasEntry("a", 1, 2) {
+		if p.getMatched("a", 1) >= 2 {
 			t.Error("a spare follower has not paused")
 		}
 		c, start := &Consensus{lease: &leaderLease{progress: p}}, time.Now()

@@ -584,7 +584,7 @@ var mutants = []mutant{
 	},
 	{
 		"chunks are discarded before their node has logged the command", "metadata/progress.go",
-		"p.matched[id] >= index", "p.matched[id] >= index*0",
+		"term) >= index", "term) >= index*0",
 		"./test/campaigns/chaos", "TestForcedQuorumKeepsSurvivorsData",
 	},
 	{
