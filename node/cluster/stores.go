@@ -101,7 +101,10 @@ func (p *storePlanner) markComplete(before []placement.Store) {
 			copiedComplete = copiedComplete || copied && from.Complete
 			copiedAll = copiedAll && copied
 		}
-		if !s.Leaving && (copiedComplete || noneComplete && copiedAll) {
+
+		// A node that is out of service may still report copies. markBehind would mark its store again at once, with a
+		// later time, and so each report would change the cluster map.
+		if !s.Leaving && p.nodes[s.Node].isWorking() && (copiedComplete || noneComplete && copiedAll) {
 			p.Members[i].Complete = true
 			p.Members[i].Behind = 0
 		}

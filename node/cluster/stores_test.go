@@ -57,6 +57,23 @@ func TestPlanStores(t *testing.T) {
 	}
 }
 
+// A node that is out of service can still copy metrics, and report that.
+func TestStoreOnDownNodeKeepsMapStable(t *testing.T) {
+	p, replicas := &storePlanner{nodes: map[placement.NodeID]storeNode{}}, 2
+	planAfter := func(events ...string) placement.Stores {
+		for _, event := range events {
+			applyStoreEvent(p, strings.Fields(event), &replicas)
+		}
+		return p.plan(replicas, time.UnixMilli(int64(1000+p.Version)))
+	}
+	planAfter("join a", "join b")
+	planAfter("copy a b", "copy b a")
+	want := planAfter("down a").Version
+	if got := planAfter("copy a b").Version; got != want {
+		t.Errorf("the version has changed from %d to %d", want, got)
+	}
+}
+
 func applyStoreEvent(p *storePlanner, words []string, replicas *int) {
 	id := placement.NodeID(words[1])
 	n := p.nodes[id]
