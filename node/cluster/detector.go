@@ -79,6 +79,12 @@ func (d *failureDetector) recordHeartbeat(
 	for _, id := range r.Unreachable {
 		unreachable[id] = cmp.Or(h.unreachable[id], now)
 	}
+
+	// The previous response to a node that returns from an outage predates its failover. Measured against that, the
+	// node would return while it is still catching up, and be failed over again.
+	if h.expired && now.Sub(h.heard) >= d.downAfter() {
+		h.sentEpoch = current().Epoch
+	}
 	h.heard = now
 	h.reported = true
 	h.targets = r.Targets
@@ -259,6 +265,8 @@ func (h *nodeHealth) problem(downAfter time.Duration) string {
 		return cmp.Or(h.fault, h.brokenLink)
 	case h.fault != "":
 		return "out of service: " + h.fault
+	case h.lagging && time.Since(h.heard) < downAfter:
+		return "out of service: " + laggingReplica
 	}
 	return "the leader receives no heartbeats from it"
 }

@@ -59,6 +59,9 @@ func (d *failureDetector) describeRelays(m *placement.Map) map[placement.NodeID]
 	return problems
 }
 
+// laggingReplica is the problem of a node that lacks a cluster map.
+const laggingReplica = "its metadata replica is not keeping up with the leader"
+
 // review decides which nodes are denied a lease. Such a node times out like one that sends no
 // heartbeats, so its last lease has expired by the time its chains fail over.
 func (d *failureDetector) review(m *placement.Map, leader placement.NodeID) {
@@ -99,8 +102,11 @@ func (d *failureDetector) review(m *placement.Map, leader placement.NodeID) {
 
 		// The flag dates from the last heartbeat, and must not be given as the reason for a node that has since
 		// gone silent.
-		if h.lagging && time.Since(h.heard) < d.downAfter() {
-			faults[id] = "its metadata replica is not keeping up with the leader"
+		// A node that is catching up after an outage has no fault, since that would be held against it for holdDown.
+		// It gets no lease while it lags anyway.
+		isReturning := h.expired && h.fault == ""
+		if h.lagging && time.Since(h.heard) < d.downAfter() && !isReturning {
+			faults[id] = laggingReplica
 		}
 		h.brokenLink = ends[id]
 		h.setFault(faults[id], d.downAfter())

@@ -65,6 +65,32 @@ func TestLaggingNodeIsFailedOver(t *testing.T) {
 	})
 }
 
+// A node that is catching up after an outage does not return too early, and is not held back afterwards.
+func TestNodeReturnsOnceItHasCaughtUp(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := &placement.Map{Epoch: 1, Nodes: []placement.Node{{ID: "a"}}}
+		d := newFailureDetector(m.Nodes, func() time.Duration { return 3 * time.Second })
+		sendHeartbeat := func(applied placement.Epoch) *wire.HeartbeatReply {
+			time.Sleep(timing.HeartbeatInterval)
+			d.review(m, "leader")
+			r := &wire.HeartbeatRequest{Node: "a", Epoch: applied}
+			return d.recordHeartbeat(r, "leader", func() *placement.Map { return m })
+		}
+		sendHeartbeat(1)
+		time.Sleep(time.Minute)
+		m.Epoch++
+
+		for i := range 20 {
+			if reply := sendHeartbeat(1); reply.Lease || reply.Problem != "out of service: "+laggingReplica {
+				t.Errorf("heartbeat %d with the old map: lease = %t, problem %q", i, reply.Lease, reply.Problem)
+			}
+		}
+		if !sendHeartbeat(2).Lease {
+			t.Error("no lease with the current map")
+		}
+	})
+}
+
 // A node that a join is about to mark down gets no lease while the join is being planned.
 func TestDeadTargetsGetNoLease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
