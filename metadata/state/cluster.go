@@ -140,46 +140,55 @@ func markMissing(t *placement.Target) {
 	}
 }
 
-// markSynced moves a target from Syncing to Serving, back if m.Stale is set, or out of the chain if m.Leaving is set.
-// It skips chains that have changed since the epoch given in the command.
+// markSynced applies reports to the chains that have not changed since the epochs given in them.
 func (c *applier) markSynced(m *command.Synced) command.Result {
 	next := *c.cluster
 	var copied [placement.MaxReplicas]bool
-	for _, l := range m.Chains {
-		if l.Pool < 0 || l.Pool >= len(next.Pools) || l.Group < 0 || l.Group >= len(next.Pools[l.Pool]) {
-			return fail(syscall.EINVAL)
-		}
-
-		// Published maps are immutable and share their pools, so each is copied before its first change.
-		if !copied[l.Pool] {
-			next.Pools[l.Pool] = slices.Clone(next.Pools[l.Pool])
-			copied[l.Pool] = true
-		}
-		chain := &next.Pools[l.Pool][l.Group]
-
-		// If the chain has changed since the resync began, the target may have missed writes, or have been compared
-		// with a head that is no longer authoritative. The other chains of the command still count.
-		if chain.Epoch != l.Epoch {
-			continue
-		}
-		switch {
-		case m.Leaving:
-			// A new goal may want the target again, which does not change the chain's epoch. It then needs a resync.
-			if chain.IsLeaving(m.Target) {
-				chain.Syncing = withoutTarget(chain.Syncing, m.Target)
+	for _, report := range m.Reports {
+		for _, l := range report.Chains {
+			// An invalid report must not fail those of other nodes.
+			if l.Pool < 0 || l.Pool >= len(next.Pools) || l.Group < 0 || l.Group >= len(next.Pools[l.Pool]) {
+				continue
 			}
-		// The last serving member stays even if it is stale, since there would be nothing to resync from.
-		case m.Stale && len(chain.Serving) > 1 && slices.Contains(chain.Serving, m.Target):
-			chain.Serving = withoutTarget(chain.Serving, m.Target)
-			chain.Syncing = withTarget(chain.Syncing, m.Target)
-		case !m.Stale && slices.Contains(chain.Syncing, m.Target):
-			chain.Serving = withTarget(chain.Serving, m.Target)
-			chain.Syncing = withoutTarget(chain.Syncing, m.Target)
+
+			// If the chain has changed since the resync began, the target may have missed writes, or have been
+			// compared with a head that is no longer authoritative. An earlier report of this command may have
+			// changed it too, which the epoch does not show yet.
+			before := &c.cluster.Pools[l.Pool][l.Group]
+			if before.Epoch != l.Epoch || !before.SameMembers(next.Pools[l.Pool][l.Group]) {
+				continue
+			}
+
+			// Published maps are immutable and share their pools, so each is copied before its first change.
+			if !copied[l.Pool] {
+				next.Pools[l.Pool] = slices.Clone(next.Pools[l.Pool])
+				copied[l.Pool] = true
+			}
+			applySyncReport(&next.Pools[l.Pool][l.Group], &report)
 		}
 	}
-	next.UpdateRoles() // the head may have failed since it sent the command
+	next.UpdateRoles() // the head may have failed since it sent its report
 	c.publishMap(&next)
 	return command.Result{}
+}
+
+// applySyncReport moves a target from Syncing to Serving, back if m.Stale is set, or out of the chain if m.Leaving is
+// set.
+func applySyncReport(chain *placement.Chain, m *command.SyncReport) {
+	switch {
+	case m.Leaving:
+		// A new goal may want the target again, which does not change the chain's epoch. It then needs a resync.
+		if chain.IsLeaving(m.Target) {
+			chain.Syncing = withoutTarget(chain.Syncing, m.Target)
+		}
+	// The last serving member stays even if it is stale, since there would be nothing to resync from.
+	case m.Stale && len(chain.Serving) > 1 && slices.Contains(chain.Serving, m.Target):
+		chain.Serving = withoutTarget(chain.Serving, m.Target)
+		chain.Syncing = withTarget(chain.Syncing, m.Target)
+	case !m.Stale && slices.Contains(chain.Syncing, m.Target):
+		chain.Serving = withTarget(chain.Serving, m.Target)
+		chain.Syncing = withoutTarget(chain.Syncing, m.Target)
+	}
 }
 
 // ReplicationFactors returns the replication factors of all pools that may hold data, in ascending

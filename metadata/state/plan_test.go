@@ -130,17 +130,41 @@ func TestLossAcrossSplit(t *testing.T) {
 	}
 }
 
+func newSynced(reports ...command.SyncReport) *command.Synced {
+	return &command.Synced{Reports: reports}
+}
+
+// A report that shares its command with others counts only if it would have counted after them.
+func TestBatchedSyncReports(t *testing.T) {
+	m := newMachine()
+	m.do(command.Header{}, joinNodes(0, 3, 1, 1))
+	m.fillPools(t)
+	m.do(command.Header{}, joinNodes(2, 3, 1, 2))
+	pool := m.Map().Pools[2]
+	refer := func(group int) command.ChainRef {
+		return command.ChainRef{Pool: 2, Group: group, Epoch: pool[group].Epoch}
+	}
+	m.commit(newSynced(
+		command.SyncReport{Target: 3, Chains: []command.ChainRef{{Pool: 2, Group: len(pool)}}},
+		command.SyncReport{Target: pool[0].Serving[0], Chains: []command.ChainRef{refer(0)}, Stale: true},
+		command.SyncReport{Target: 3, Chains: []command.ChainRef{refer(0), refer(1)}},
+	))
+	if after := m.Map().Pools[2]; len(after[0].Serving) != 1 || len(after[1].Serving) != 3 {
+		t.Errorf("chains = %+v, want the resync from the stale head ignored, and the other counted", after[:2])
+	}
+}
+
 // A resync that began before a split promotes only chains that have not changed since.
 func TestSyncedAcrossSplit(t *testing.T) {
 	m := newMachine()
 	m.do(command.Header{}, joinNodes(0, 2, 1, 1))
 	m.fillPools(t)
 	m.do(command.Header{}, joinNodes(1, 2, 1, 2))
-	report := &command.Synced{
+	report := command.SyncReport{
 		Target: 2, Chains: []command.ChainRef{{Pool: 1, Group: 7, Epoch: m.Map().Pools[1][7].Epoch}},
 	}
 	m.split(2 * placement.MinGroups)
-	m.commit(report)
+	m.commit(newSynced(report))
 	if serving, syncing, _ := countRoles(m, 1, 2); serving != 1 || syncing != 2*placement.MinGroups-1 ||
 		len(m.Map().Pools[1][7].Serving) != 2 {
 		t.Errorf("the target serves %d groups and resyncs %d", serving, syncing)
@@ -159,7 +183,7 @@ func TestLiveMemberLeavesInTwoSteps(t *testing.T) {
 	getChain := func(group int) placement.Chain { return m.Map().Pools[1][group] }
 	newReport := func(group int) *command.Synced {
 		ref := command.ChainRef{Pool: 1, Group: group, Epoch: getChain(group).Epoch}
-		return &command.Synced{Target: leaver, Chains: []command.ChainRef{ref}, Leaving: true}
+		return newSynced(command.SyncReport{Target: leaver, Chains: []command.ChainRef{ref}, Leaving: true})
 	}
 
 	setState(placement.Decommissioning)
@@ -197,9 +221,9 @@ func TestSyncedAcrossRestart(t *testing.T) {
 		before := m.Map()
 		m.do(command.Header{}, joinNodes(tt.node, tt.node+1, 1, tt.boot))
 		for want, seen := range []*placement.Map{before, m.Map()} {
-			m.commit(&command.Synced{
+			m.commit(newSynced(command.SyncReport{
 				Target: 2, Chains: []command.ChainRef{{Pool: 1, Group: 7, Epoch: seen.Pools[1][7].Epoch}},
-			})
+			}))
 			if serving, _, _ := countRoles(m, 1, 2); serving != want {
 				t.Errorf("%s: after a resync under epoch %d, the member serves %d groups, want %d",
 					tt.name, seen.Epoch, serving, want)
@@ -269,6 +293,36 @@ func BenchmarkScaleJoin(b *testing.B) {
 				outage.run(b, m, joinNodes(4, nodes, dirs, 2<<32))
 				b.ReportMetric((outage.plan + outage.apply).Seconds(), "outage-cpu-s")
 			}
+		})
+	}
+}
+
+// BenchmarkScaleRepair marks out one node with 8 targets, and applies the reports of all resyncs as one command.
+func BenchmarkScaleRepair(b *testing.B) {
+	const dirs = 8
+	for _, nodes := range []int{64, 256, 1024} {
+		b.Run(fmt.Sprintf("nodes=%d", nodes), func(b *testing.B) {
+			m := newMachine()
+			m.do(command.Header{}, joinNodes(0, nodes, dirs, 1))
+			m.data().poolInodes[2]++ // the files have three replicas
+			m.setTargets(placement.Out, 1, 2, 3, 4, 5, 6, 7, 8)
+			degraded := m.Map()
+			var reports []command.SyncReport
+			for g, c := range degraded.Pools[2] {
+				for _, id := range c.Syncing {
+					ref := command.ChainRef{Pool: 2, Group: g, Epoch: c.Epoch}
+					reports = append(reports, command.SyncReport{Target: id, Chains: []command.ChainRef{ref}})
+				}
+			}
+			b.ReportAllocs()
+			report := measureCPU(b)
+			for b.Loop() {
+				m.data().cluster = degraded
+				m.commit(newSynced(reports...))
+			}
+			report()
+			b.ReportMetric(float64(len(reports)), "resyncs")
+			b.ReportMetric(float64(len(slices.Concat(degraded.Pools[:]...))), "chains")
 		})
 	}
 }

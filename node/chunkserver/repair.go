@@ -67,9 +67,7 @@ func (s *Server) leaveLoop(ctx context.Context, t *target) error {
 		if err != nil && ctx.Err() == nil {
 			s.cfg.Log.Debug("a replica that is leaving its chains has not confirmed that; will retry", zap.Error(err))
 		}
-		for i := range done {
-			s.reportSynced(ctx, &done[i])
-		}
+		s.reportSynced(ctx, done...)
 
 		// Only a new map brings new work. But a request or a report may have been lost, and is then repeated.
 		wait, cancel := ctx, func() {}
@@ -94,8 +92,8 @@ func (s *Server) resync(ctx context.Context, t *target) bool {
 	for i := range done {
 		s.cfg.Log.Info("target resync complete",
 			zap.Uint32("target", uint32(done[i].Target)), zap.Int("chains", len(done[i].Chains)))
-		s.reportSynced(ctx, &done[i])
 	}
+	s.reportSynced(ctx, done...)
 	return len(done) == 0 && err == nil
 }
 
@@ -116,14 +114,17 @@ func (s *Server) repairCorrupt(ctx context.Context, t *target) {
 	}
 	if len(chains) > 0 {
 		s.cfg.Log.Warn("restoring corrupt chunks from replicas", zap.Int("chains", len(chains)))
-		s.reportSynced(ctx, &command.Synced{Target: t.ID(), Chains: chains, Stale: true})
+		s.reportSynced(ctx, command.SyncReport{Target: t.ID(), Chains: chains, Stale: true})
 	}
 }
 
 // reportSynced sends resync state to the leader. A lost report is regenerated in a later round.
-func (s *Server) reportSynced(ctx context.Context, report *command.Synced) {
+func (s *Server) reportSynced(ctx context.Context, reports ...command.SyncReport) {
+	if len(reports) == 0 {
+		return
+	}
 	_, leader := s.cfg.Meta.Leader()
-	if _, err := rpc.Call(ctx, s.cfg.RPC, leader, wire.Synced, report); err != nil {
+	if _, err := rpc.Call(ctx, s.cfg.RPC, leader, wire.Synced, &command.Synced{Reports: reports}); err != nil {
 		s.cfg.Log.Debug("cannot report resynced or corrupt replicas to the leader; will retry", zap.Error(err))
 	}
 }

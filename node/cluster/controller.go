@@ -40,6 +40,7 @@ type Controller struct {
 	cfg      ControllerConfig
 	detector *metadata.PerTerm[failureDetector]
 	planner  *planner
+	resyncs  chan pendingReports
 
 	// removing is held between marking targets out and deleting them from the map, so that
 	// failure detection does not mark them up again. A removal may span a re-election.
@@ -63,6 +64,7 @@ func NewController(cfg ControllerConfig) *Controller {
 	return &Controller{
 		cfg: cfg, detector: metadata.NewPerTerm(cfg.Meta, create), planner: newPlanner(cfg.Meta, cfg.Log),
 		removing: make(chan struct{}, 1), probing: semaphore.NewWeighted(probesPerCPU * int64(runtime.NumCPU())),
+		resyncs: make(chan pendingReports),
 	}
 }
 
@@ -78,6 +80,13 @@ func (c *Controller) Register(s *rpc.Server) {
 
 // Run monitors targets and free space whenever this node is the leader, until ctx is canceled.
 func (c *Controller) Run(ctx context.Context) error {
+	// This outlasts the terms, so that a report which arrives at the end of one gets its redirect.
+	ctx, cancel := context.WithCancel(ctx)
+	var committer sync.WaitGroup
+	defer committer.Wait()
+	defer cancel()
+	committer.Go(func() { c.commitResyncs(ctx) })
+
 	return c.detector.Run(ctx, func(d *failureDetector, ctx context.Context) error {
 		// Failure detection must not share a loop with a job that can wait for a dead node.
 		var wg sync.WaitGroup
@@ -218,13 +227,6 @@ func (c *Controller) handleHeartbeat(_ context.Context, r *wire.HeartbeatRequest
 		return nil, err
 	}
 	return d.recordHeartbeat(r, c.cfg.Self, c.cfg.Meta.Map), nil
-}
-
-func (c *Controller) handleSynced(ctx context.Context, r *command.Synced) (*wire.Empty, error) {
-	if err := c.cfg.Meta.RequireLeader(); err != nil {
-		return nil, err
-	}
-	return &wire.Empty{}, c.cfg.Meta.Submit(ctx, r)
 }
 
 func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.ClusterStatusReply, error) {

@@ -17,6 +17,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/internal/base/vfs/memfs"
+	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -106,6 +107,25 @@ func TestTargetStatesFollowHeartbeats(t *testing.T) {
 			if node := status.Nodes[1].State; got != step.want || (node == "up") != got.Online() {
 				t.Fatalf("step %d: target is %v and node is %s, want %v", i, got, node, step.want)
 			}
+		}
+	})
+}
+
+func TestResyncReportsShareMaps(t *testing.T) {
+	withLeader(t, func(t *testing.T, l *testLeader) {
+		before := l.cfg.Meta.Map().Epoch
+		var calls sync.WaitGroup
+		for range 100 {
+			calls.Go(func() {
+				if _, err := l.handleSynced(t.Context(), &command.Synced{}); err != nil {
+					t.Error(err)
+				}
+			})
+			time.Sleep(5 * time.Microsecond)
+		}
+		calls.Wait()
+		if maps := l.cfg.Meta.Map().Epoch - before; maps > 2 {
+			t.Errorf("100 reports within a millisecond have made %d maps", maps)
 		}
 	})
 }

@@ -145,7 +145,8 @@ func (c *checker) repairChunks(ctx context.Context, ino posix.Ino, f chunkFault)
 		}
 		return true, c.cfg.FinishTruncate(ctx, ino)
 	case faultReplica:
-		stale := &command.Synced{Target: f.stale, Chains: []command.ChainRef{f.chain}, Stale: true}
+		report := command.SyncReport{Target: f.stale, Chains: []command.ChainRef{f.chain}, Stale: true}
+		stale := &command.Synced{Reports: []command.SyncReport{report}}
 		return true, c.cfg.Meta.Submit(ctx, stale)
 	}
 	return false, nil

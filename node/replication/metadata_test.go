@@ -45,7 +45,9 @@ func TestSimulationMatchesMetadata(t *testing.T) {
 		switch {
 		case r.IntN(2) == 0:
 			do(command.Header{},
-				&command.Synced{Target: id, Chains: []command.ChainRef{{Pool: 2, Group: group, Epoch: chain.Epoch}}})
+				&command.Synced{Reports: []command.SyncReport{
+					{Target: id, Chains: []command.ChainRef{{Pool: 2, Group: group, Epoch: chain.Epoch}}},
+				}})
 			sim.updateChain(func(c *placement.Chain) {
 				markSynced(c, id, c.Epoch)
 				if len(c.Serving) == 3 {

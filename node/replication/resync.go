@@ -39,9 +39,9 @@ const (
 )
 
 // Resync updates the syncing members of all chains that this target heads, chunk by chunk, while
-// I/O continues. It returns the commands to propose for the members that are now in sync, even if
+// I/O continues. It returns the reports for the members that are now in sync, even if
 // others failed. It must be called from one goroutine.
-func (t *Target) Resync(ctx context.Context) ([]command.Synced, error) {
+func (t *Target) Resync(ctx context.Context) ([]command.SyncReport, error) {
 	m := t.cfg.Cluster.Map()
 	if m.Epoch == t.settled { // an idle target must not scan all chains
 		return nil, nil
@@ -100,9 +100,9 @@ func listSyncing(m *placement.Map, head placement.TargetID, leaving bool) member
 
 // forEach calls fn for all members concurrently, so that one which is slow or dead does not hold up the others. It
 // returns a report for each member whose call has succeeded, unless that call has emptied the member's set.
-func (chains memberChains) forEach(fn func(placement.TargetID) error) ([]command.Synced, error) {
+func (chains memberChains) forEach(fn func(placement.TargetID) error) ([]command.SyncReport, error) {
 	var mu sync.Mutex
-	var done []command.Synced
+	var done []command.SyncReport
 	var errs []error
 	var calls sync.WaitGroup
 	for id, set := range chains {
@@ -113,7 +113,7 @@ func (chains memberChains) forEach(fn func(placement.TargetID) error) ([]command
 			if err != nil {
 				errs = append(errs, fmt.Errorf("target %d: %w", id, err))
 			} else if len(set) > 0 {
-				done = append(done, command.Synced{Target: id, Chains: slices.Collect(maps.Keys(set))})
+				done = append(done, command.SyncReport{Target: id, Chains: slices.Collect(maps.Keys(set))})
 			}
 		})
 	}

@@ -382,10 +382,15 @@ type ChainRef struct {
 	Epoch       placement.Epoch
 }
 
-// Synced records that Target has finished resyncing Chains and may serve them. With Stale set, it
+// Synced applies reports about the members of chains, in one change of the cluster map.
+type Synced struct {
+	Reports []SyncReport
+}
+
+// SyncReport records that Target has finished resyncing Chains and may serve them. With Stale set, it
 // instead demotes Target to syncing, in the chains that have another serving replica. With Leaving
 // set, it records that Target knows that it no longer serves Chains, and drops it from those that it is leaving.
-type Synced struct {
+type SyncReport struct {
 	Target  placement.TargetID
 	Chains  []ChainRef
 	Stale   bool

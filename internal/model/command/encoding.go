@@ -231,7 +231,10 @@ func (l *ChainRef) Code(c *codec.Coder) {
 }
 
 // Code implements [codec.Message].
-func (m *Synced) Code(c *codec.Coder) {
+func (m *Synced) Code(c *codec.Coder) { codec.Messages(c, &m.Reports) }
+
+// Code implements [codec.Message].
+func (m *SyncReport) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Target)
 	codec.Messages(c, &m.Chains)
 	c.Bits(&m.Stale, &m.Leaving)
