@@ -134,7 +134,9 @@ func chooseFreeSpace(free, total int64) int64 {
 			return max(threshold+min(total/100, (free-threshold)/2), least)
 		}
 	}
-	return least
+
+	// The other programs on such a disk need some of its space too, and the cache shrinks only once a second.
+	return max(free/2, least)
 }
 
 // MakeRoom reports whether a blob of n bytes would be admitted, after evicting what must yield to it.

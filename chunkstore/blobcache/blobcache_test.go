@@ -142,7 +142,7 @@ func TestHotBlobIsServedFromMemory(t *testing.T) {
 
 func TestCacheCrossesNoEvictionThreshold(t *testing.T) {
 	const percent = 10 << 30
-	for free, want := range map[float64]float64{100: 16, 16: 15.5, 14: 11, 11: 10.5, 9: 0.1} {
+	for free, want := range map[float64]float64{100: 16, 16: 15.5, 14: 11, 11: 10.5, 9: 4.5, 1: 0.5} {
 		total := int64(100 * percent)
 		c := New(Config{Limit: func() int64 { return total }, Free: func(string) (_, _ int64, _ error) {
 			return int64(free * percent), total, nil
