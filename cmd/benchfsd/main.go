@@ -55,6 +55,8 @@ func exitCode(err error) int {
 		return exitUsage
 	case errors.Is(err, node.ErrCorrupt):
 		return exitCorrupt
+	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
+		return supervised.ExitDiskFull
 	}
 	return exitFailure
 }
@@ -78,7 +80,7 @@ SIGHUP reloads the configuration. SIGINT or SIGTERM starts a graceful shutdown;
 a second signal exits immediately.
 
 Exit status: 0 clean shutdown, 1 runtime failure, 2 invalid usage or
-configuration, 3 data corruption.`,
+configuration, 3 data corruption, 4 disk full.`,
 		Example: `  benchfsd                                # listen on 127.0.0.1:50051, store in ./benchfs-data
   benchfsd /etc/benchfs/benchfs.toml      # use a configuration file
   BENCHFS_NODE_LOG_LEVEL=debug benchfsd   # override one setting

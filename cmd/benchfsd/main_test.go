@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/internal/base/supervised"
 	"github.com/benchfs/benchfs/test/support/ports"
 	"github.com/benchfs/benchfs/test/support/sandbox"
 )
@@ -313,6 +314,21 @@ func TestStartupErrors(t *testing.T) {
 				t.Errorf("exit code %d, want %d and %q\n%s", code, tt.code, tt.want, out)
 			}
 		})
+	}
+}
+
+// The log is usually on the disk that is full, so only the exit status can tell.
+func TestFullDiskHasItsOwnExitStatus(t *testing.T) {
+	if !failpoint.Enabled {
+		t.Skip("requires the failpoints build tag")
+	}
+	// The log fails at its first write, or after the node has started.
+	for _, action := range []string{"error(ENOSPC)", "3*off->error(ENOSPC)"} {
+		t.Setenv("BENCHFS_FAILPOINTS", "metadata.log.before-write="+action)
+		p := startDaemon(t, nil, "benchfs.toml", testConfig)
+		if code, out := p.wait(t); code != supervised.ExitDiskFull {
+			t.Errorf("%s: exit code %d, want %d\n%s", action, code, supervised.ExitDiskFull, out)
+		}
 	}
 }
 

@@ -27,3 +27,7 @@ func Context() context.Context {
 func IgnoreSignals() {
 	signal.Ignore(syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGQUIT, syscall.SIGABRT)
 }
+
+// ExitDiskFull is the exit status of a daemon that has stopped because its disk is full. Its log is usually on that
+// disk, and then cannot give the reason.
+const ExitDiskFull = 4

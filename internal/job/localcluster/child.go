@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"github.com/prometheus/procfs"
+
+	"github.com/benchfs/benchfs/internal/base/supervised"
 )
 
 // Child is a process that this one has started or adopted. A supervised one runs until its standard input is closed,
@@ -123,6 +125,18 @@ func (c *Child) Exited() <-chan struct{} { return c.exited }
 func (c *Child) Wait() error {
 	<-c.exited
 	return c.err
+}
+
+// ExplainFullDisk adds the cause to err if the child is a daemon that has exited because its disk is full. The child
+// may be nil.
+func (c *Child) ExplainFullDisk(err error) error {
+	if c == nil || c.Running() {
+		return err
+	}
+	if exit, ok := errors.AsType[*exec.ExitError](c.err); ok && exit.ExitCode() == supervised.ExitDiskFull {
+		return fmt.Errorf("%w: its disk is full", err)
+	}
+	return err
 }
 
 // Signal signals the child, unless it is nil or has exited.

@@ -3,6 +3,7 @@ package localcluster
 import (
 	"io"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -21,6 +22,19 @@ func TestWithLogShowsCause(t *testing.T) {
 		}
 		if got := WithLog(io.EOF, name).Error(); !strings.Contains(got, want) {
 			t.Errorf("want %q in:\n%s", want, got)
+		}
+	}
+}
+
+func TestExitStatusExplainsFullDisk(t *testing.T) {
+	for script, want := range map[string]string{"exit 1": "EOF", "exit 4": "EOF: its disk is full"} {
+		child, err := StartChild(exec.Command("sh", "-ec", script))
+		if err != nil {
+			t.Fatal(err)
+		}
+		<-child.Exited()
+		if got := child.ExplainFullDisk(io.EOF).Error(); got != want {
+			t.Errorf("%s: got %q, want %q", script, got, want)
 		}
 	}
 }

@@ -186,7 +186,7 @@ func (d *daemon) start(ctx context.Context, r control.StartRequest) (control.Sta
 		if ctx.Err() != nil {
 			err = fmt.Errorf("daemon not ready within %v: %w", r.Timeout, err)
 		}
-		return control.StartReply{}, localcluster.WithLog(err, d.node.LogFile())
+		return control.StartReply{}, localcluster.WithLog(d.getChild().ExplainFullDisk(err), d.node.LogFile())
 	}
 	d.ready.Store(true)
 	return control.StartReply{ID: d.node.ID(), WasRunning: wasRunning}, nil
@@ -215,7 +215,7 @@ func (d *daemon) watch(ctx context.Context) error {
 			return nil
 		}
 	}
-	return localcluster.WithLog(localcluster.ErrExited, d.node.LogFile())
+	return localcluster.WithLog(d.getChild().ExplainFullDisk(localcluster.ErrExited), d.node.LogFile())
 }
 
 // spawn starts the daemon, unless this agent or its predecessor has.
@@ -312,7 +312,7 @@ func (d *daemon) supervise(child *localcluster.Child) {
 		// This blocks until the daemon exits. A stopped daemon would neither serve nor be restarted, so it is
 		// continued.
 		limitPauses(context.Background(), child.Process.Pid, child.Exited())
-		err = child.Wait()
+		err = child.ExplainFullDisk(child.Wait())
 		child = nil
 
 		// A daemon that exits with an error before it was ever ready has a bad setting or disk. Restarts would only
