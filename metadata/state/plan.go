@@ -1,6 +1,8 @@
 package state
 
 import (
+	"slices"
+
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 )
@@ -21,13 +23,30 @@ func (s *State) Plan(cmd command.Command, minGroups int) {
 		m.Plan = next.PlanRebalance(o)
 	case *command.SetTargets:
 		next, _ := setTargetStates(old, m)
-		if len(m.Targets) == 0 {
+		switch {
+		case m.State == placement.Down: // a target that is expected back keeps its data
+			o.Effort = placement.KeepGoals
+		case len(m.Targets) == 0:
 			o.Effort = placement.Equalize
-		} else if m.State != placement.Down { // a target that is expected back keeps its data
+		default:
 			o.Effort = placement.Adapt
 		}
 		m.Plan = next.PlanRebalance(o)
 	}
+}
+
+// HasUnavailableEmptyPool reports whether a plan would make a pool available without moving any data.
+func (s *State) HasUnavailableEmptyPool() bool {
+	t := readLock(s)
+	defer s.mu.RUnlock()
+	isUp := func(t placement.Target) bool { return t.State == placement.Up }
+	for p, isUnavailable := range t.cluster.Unavailable {
+		// The count of inodes comes first, because findEmptyPools scans all open files.
+		if isUnavailable && t.poolInodes[p] == 0 && t.findEmptyPools()[p] {
+			return slices.ContainsFunc(t.cluster.Targets, isUp)
+		}
+	}
+	return false
 }
 
 // chooseEffort returns the rebalancing that a join calls for, which only appends targets.

@@ -95,7 +95,7 @@ func (c *Controller) Run(ctx context.Context) error {
 		wg.Go(func() { RunJobs(ctx, c.cfg.Log, func(ctx context.Context) error { return c.updateStores(ctx, d) }) })
 		detect := func(ctx context.Context) error { return c.updateTargetStates(ctx, d) }
 		nearFull := func(ctx context.Context) error { return c.updateFillLevels(ctx, d) }
-		RunJobs(ctx, c.cfg.Log, detect, c.newDecommissionJob(d), nearFull)
+		RunJobs(ctx, c.cfg.Log, detect, c.newDecommissionJob(d), nearFull, c.moveEmptiedPools)
 		wg.Wait()
 		return nil
 	})
@@ -368,6 +368,18 @@ func (c *Controller) updateTargetStates(ctx context.Context, d *failureDetector)
 		}
 	}
 	return nil
+}
+
+// moveEmptiedPools takes the pools that have become empty during an outage off the offline targets. New files would
+// otherwise avoid those pools, and get more replicas than they ask for.
+func (c *Controller) moveEmptiedPools(ctx context.Context) error {
+	needed, err := metadata.ReadLocal(c.cfg.Meta, (*state.State).HasUnavailableEmptyPool)
+	if err != nil || !needed {
+		return err
+	}
+
+	// The plan for a failure moves the empty pools, and no others.
+	return c.planner.submit(ctx, &command.SetTargets{State: placement.Down}, 0)
 }
 
 // markDurableInterval limits how often flushes are committed. Each commit scans all unsynced ranges.

@@ -19,6 +19,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/vfs/memfs"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -107,6 +108,39 @@ func TestTargetStatesFollowHeartbeats(t *testing.T) {
 			if node := status.Nodes[1].State; got != step.want || (node == "up") != got.Online() {
 				t.Fatalf("step %d: target is %v and node is %s, want %v", i, got, node, step.want)
 			}
+		}
+	})
+}
+
+// A file that is open for writing may have data anywhere, and so keeps its pool on a target that fails.
+func TestEmptiedPoolLeavesDownTarget(t *testing.T) {
+	withLeader(t, func(t *testing.T, l *testLeader) {
+		meta := l.cfg.Meta
+		session, err := meta.Apply(t.Context(), &command.Entry{Cmd: &command.SessionOpen{}})
+		check(t, err)
+		apply := func(seq uint64, cmd command.Command) command.Result {
+			r, err := meta.Apply(t.Context(), &command.Entry{Session: session.Session, Seq: seq, Cmd: cmd})
+			if err != nil || r.Errno != 0 {
+				t.Fatalf("%s: %v, %v", cmd.Kind(), err, r.Errno)
+			}
+			return r
+		}
+		one := placement.Layout{ChunkBytes: 1 << 20, Replicas: 1}
+		file := apply(1, &command.Create{At: command.At{Dir: posix.RootIno, Path: "f"}, Write: true, Layout: one})
+
+		l.run(2*testDownAfter, "ac")
+		if got := meta.Map().WritableLayout(one).Replicas; got != 2 {
+			t.Fatalf("while the file is open, new files get %d replicas, want 2", got)
+		}
+		apply(2, &command.ReportWrites{Files: []command.WriteReport{{Ino: file.Attr.Ino, Closes: 1}}})
+		l.run(time.Second, "ac")
+		settled := meta.Map()
+		if got := settled.WritableLayout(one).Replicas; got != 1 {
+			t.Errorf("once no file has data, new files get %d replicas, want 1", got)
+		}
+		l.run(time.Second, "ac")
+		if meta.Map() != settled {
+			t.Error("the map keeps changing")
 		}
 	})
 }
