@@ -258,6 +258,35 @@ func TestLateExtensionKeepsBufferedWrites(t *testing.T) {
 	})
 }
 
+// The other mount's stat makes the leader recover the file's size, which must not pass for a write of that mount.
+func TestLateChangeConflictsOnlyWithWrites(t *testing.T) {
+	for _, writes := range []bool{false, true} {
+		for _, removes := range []bool{false, true} {
+			withHeldRoot(t, func(t *testing.T, c *simulate.Cluster, a, b *mount) {
+				h := a.queueFile("file", "a")
+				must(t, a.FlushOps(t.Context(), 0))
+				c.Net.Isolate(a.name)
+				var late command.Command = &command.SetAttr{At: command.At{Dir: h.Ino()}, Mask: command.SetMode}
+				if removes {
+					late = &command.Unlink{At: at("file")}
+				}
+				must(t, a.mutate(late))
+
+				create(t, b.Volume, "unrelated")
+				b.stat(at("file"))
+				if writes {
+					b.appendTo(at("file"), 1)
+					must(t, b.FlushCloses(t.Context()))
+				}
+				c.Net.Heal()
+				if err := a.FlushOps(t.Context(), 0); (err != nil) != writes {
+					t.Errorf("commit of the late %v = %v; the other mount has written: %t", late.Kind(), err, writes)
+				}
+			})
+		}
+	}
+}
+
 // removeTree empties a directory like rm -r.
 func (m *mount) removeTree(dir posix.Ino) {
 	listing, err := m.ListDir(m.t.Context(), root, dir, "")

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"slices"
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -62,6 +63,7 @@ func (c *applier) applyOp() syscall.Errno {
 		// they no longer need to be compared with the time of the revocation.
 		if d.Session != c.Session || d.Revoked {
 			c.sess.revokedAt = 0
+			c.sess.lateWrites = nil
 		}
 		if d.Session == c.Session {
 			c.endDelegation(m.Dir)
@@ -149,8 +151,15 @@ func (c *applier) checkOp() syscall.Errno {
 // so.
 func (c *applier) isUntouched(n *inode) bool {
 	// This compares versions, because timestamps come from several clocks. A mount that comes back may report its
-	// own writes before it sends its queued operations, so a change by its last report does not count.
-	rewritten := n.Mode.IsRegular() && n.DataVersion > c.sess.revokedAt && n.DataVersion != c.sess.reportedAt
+	// own writes or extend the file before it sends this operation, so its own changes do not count.
+	isOwn := slices.Contains(c.sess.lateWrites, n.DataVersion)
+
+	// Nor does the recovery of the size, for which another client's stat is enough. The record proves that this session
+	// has been the only writer from r.since until now.
+	if r, _ := c.revocations.Get(revocation{ino: n.Ino}); r.session == c.Session && r.since <= c.sess.revokedAt {
+		isOwn = true
+	}
+	rewritten := n.Mode.IsRegular() && n.DataVersion > c.sess.revokedAt && !isOwn
 	return !rewritten && !c.hasOtherWriter(n.Ino) && !c.hasOtherHolder(n)
 }
 

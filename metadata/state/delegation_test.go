@@ -245,3 +245,33 @@ func TestLateRemovalDependsOnItsOwnFiles(t *testing.T) {
 		}
 	}
 }
+
+// A paused mount comes back with two batches. The first changes the data of two files, at different versions.
+func TestLateOperationFollowsOwnChangesOfSeveralFiles(t *testing.T) {
+	for _, kind := range []command.Kind{command.KindSetAttr, command.KindUnlink} {
+		m := newMachine()
+		holder, other := newClient(t, m), newClient(t, m)
+		extended := holder.must(&command.Create{At: root("extended"), Exclusive: true, Write: true}).Attr
+		written := holder.must(&command.Create{At: root("written"), Exclusive: true, Write: true})
+		holder.must(&command.Delegate{Dir: posix.RootIno})
+		id := m.ConflictingDelegations(0, root(""), false)[0].ID
+		m.do(command.Header{}, &command.RevokeDelegation{Dir: posix.RootIno, ID: id})
+		other.must(&command.Create{At: root("unrelated"), Exclusive: true})
+
+		file := command.At{Dir: extended.Ino}
+		extension := command.Op{Cmd: &command.SetAttr{At: file, Mask: command.SetSize, Size: 1}, Time: extended.Ctime}
+		report := command.WriteReport{
+			Ino: written.Attr.Ino, Generation: written.Grant.Generation, Modified: true, End: 1, Mtime: 1,
+		}
+		holder.must(&command.Batch{Ops: []command.Op{extension}, Reports: []command.WriteReport{report}})
+
+		late := command.Op{Cmd: &command.SetAttr{At: file, Mask: command.SetMode}, Time: extended.Ctime + 1e12}
+		if kind == command.KindUnlink {
+			late.Cmd = &command.Unlink{At: root("extended")}
+			late.Victim = extended.Ino
+		}
+		if r := holder.do(&command.Batch{Ops: []command.Op{late}}); r.Errno != 0 {
+			t.Errorf("late %v = %v", kind, r.Errno)
+		}
+	}
+}

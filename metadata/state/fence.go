@@ -47,8 +47,9 @@ func (f *fence) addWriter(session uint64) {
 // revocation is a revoked exclusive delegation after which a file's data has not been modified. Its
 // holder may therefore still flush the writes that it had buffered.
 type revocation struct {
-	ino   posix.Ino
-	since uint64 // see [command.Grant]
+	ino     posix.Ino
+	session uint64 // the holder
+	since   uint64 // see [command.Grant]
 }
 
 func (t *tables) mayResume(ino posix.Ino, since uint64) bool {
@@ -108,19 +109,20 @@ func (c *applier) truncate(n *inode, size int64) {
 		c.setBlocksStale(n, size > 0 && !n.isDense())
 	}
 
-	if c.op == nil {
-		// Writes that a revoked holder still has in its buffer predate this truncation, and must not be flushed after
-		// it.
+	// Writes that a revoked holder still has in its buffer predate this truncation, and must not be flushed after it.
+	// But if it is that holder's own queued extension, they have followed it.
+	if r, _ := c.revocations.Get(revocation{ino: n.Ino}); c.op == nil || r.session != c.Session {
 		c.revocations.Delete(revocation{ino: n.Ino})
+	}
 
+	if c.op == nil {
 		// Nothing would be left of any writes that have been lost, so the file is whole again.
 		if size == 0 {
 			c.purgeDirtyMarkers(n.Ino)
 		}
 	} else {
-		// A queued extension comes from that very holder, whose buffered writes have followed it. Like a report, it
-		// must not pass for another client's change; see isUntouched.
-		c.sess.reportedAt = c.version
+		// Like a report, a queued extension must not pass for another client's change; see isUntouched.
+		c.sess.recordWrite(c.version)
 	}
 
 	c.truncateUnsynced(n, size)
@@ -215,7 +217,7 @@ func (c *applier) revokeGrants(n *inode, recover bool) {
 		// A sole holder may only have been slow. As long as no other session writes, it may resume and flush its
 		// buffer.
 		if w.grant.Exclusive {
-			c.revocations.Set(revocation{n.Ino, w.grant.Since})
+			c.revocations.Set(revocation{n.Ino, w.session, w.grant.Since})
 		}
 		f.end = max(f.end, w.grant.Limit)
 		w.grant = command.Grant{}

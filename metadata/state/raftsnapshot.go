@@ -15,7 +15,7 @@ import (
 // A Raft snapshot is a header followed by checksummed blocks. See docs/contributing/formats.md.
 const (
 	raftSnapshotMagic   = "BFSMETA\n"
-	raftSnapshotVersion = 9
+	raftSnapshotVersion = 10
 
 	// A block is held in memory until its checksum has been verified, and the largest record is the cluster map.
 	blockBytes    = 64 << 10 // a block is flushed once it exceeds this size

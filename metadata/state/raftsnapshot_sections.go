@@ -185,6 +185,7 @@ func codeUserQuota(c *codec.Coder, q *userQuota) {
 
 func codeRevocation(c *codec.Coder, r *revocation) {
 	codec.Uint(c, &r.ino)
+	codec.Uint(c, &r.session)
 	codec.Uint(c, &r.since)
 }
 
@@ -215,7 +216,7 @@ func codeSession(c *codec.Coder, s *session) {
 	c.String(&s.owner)
 	codec.Uint(c, &s.acked)
 	codec.Uint(c, &s.revokedAt)
-	codec.Uint(c, &s.reportedAt)
+	codec.Slice(c, &s.lateWrites, codec.Uint)
 	c.Bool(&s.mount)
 }
 

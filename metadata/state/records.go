@@ -1,6 +1,8 @@
 package state
 
 import (
+	"slices"
+
 	"github.com/tidwall/btree"
 
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -88,8 +90,23 @@ type session struct {
 
 	// revokedAt is the version at which a directory delegation was first taken from the session by force. It is 0
 	// again once the session has returned such a delegation. See applier.isUntouched.
-	revokedAt  uint64
-	reportedAt uint64 // version of the session's last report of writes
+	revokedAt uint64
+	// lateWrites are the last versions since revokedAt at which the session has changed the data of files. Frozen
+	// states share the slice.
+	lateWrites []uint64
+}
+
+// maxLateWrites bounds session.lateWrites. A mount comes back with at most two batches of 4,096 operations, which take
+// far fewer commands unless their names are very long. Beyond the limit, late operations may be refused needlessly.
+const maxLateWrites = 64
+
+// recordWrite notes that the session has changed the data of a file at the given version.
+func (s *session) recordWrite(version uint64) {
+	if s.revokedAt == 0 || slices.Contains(s.lateWrites, version) {
+		return
+	}
+	kept := s.lateWrites[max(len(s.lateWrites)+1-maxLateWrites, 0):]
+	s.lateWrites = append(slices.Clip(kept), version)
 }
 
 // cachedResult is a command's result, retained for retries until the client acknowledges it.

@@ -285,10 +285,10 @@ func (c *applier) mergeWrites(n *inode, w *writer, f *command.WriteReport) {
 		w.mtimeAsOf = n.Ctime
 	}
 
-	// DataVersion tells mounts that their cached pages are stale. With reportedAt, isUntouched can tell that the
-	// last change of the data was this session's own.
+	// DataVersion tells mounts that their cached pages are stale. isUntouched must be able to tell that the last
+	// change of the data was this session's own.
 	n.DataVersion = c.version
-	c.sess.reportedAt = c.version
+	c.sess.recordWrite(c.version)
 
 	change := c.bumpVersion(n)
 	change.Written = true
