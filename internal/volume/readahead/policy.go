@@ -252,10 +252,10 @@ type budget struct {
 	reach                 int64 // from estimateReach, or 0 if unknown
 }
 
-// estimateReach returns how many bytes a stream receives in maxQueueTime, given how long a block took that ended lead
-// bytes ahead of it. The result is at least one block, whose time shows when the node has recovered.
-func estimateReach(lead int64, took time.Duration) int64 {
-	return max(lead*maxQueueTime.Milliseconds()/max(took.Milliseconds(), 1), minBlockBytes)
+// estimateReach returns how many bytes a stream receives in maxQueueTime, given how long the bytes took that were
+// queued for it. The result is at least one block, whose time shows when the node has recovered.
+func estimateReach(queued int64, took time.Duration) int64 {
+	return max(queued*maxQueueTime.Milliseconds()/max(took.Milliseconds(), 1), minBlockBytes)
 }
 
 // forecast returns how many bytes to stay ahead of the first stream, and an offset at which it may well end.

@@ -44,7 +44,7 @@ func (p *Pool) Size() (capacity, used int64) { return p.PoolBytes, p.bytes.Load(
 type block struct {
 	extent
 	started time.Time
-	lead    int64         // how many bytes ahead of the reader it ended when it was started
+	queued  int64         // the bytes from the reader to its end that had yet to arrive when it was started
 	held    *atomic.Int64 // Pool.bytes
 	buf     *bufpool.Buffer
 	cancel  context.CancelCauseFunc

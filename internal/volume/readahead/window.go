@@ -53,12 +53,13 @@ func (l *Loan) Cancel() {
 // pass the same pool.
 type Window struct {
 	readers atomic.Int32 // calls of Read in progress
-	reach   atomic.Int64 // estimateReach of the block that was read last, or 0
 
 	mu      sync.Mutex // guards the fields below, and is not held while a reader waits for a block
 	policy  policy
 	blocks  map[extent]*block // those of the policy
 	version Version           // of the blocks
+	arrived time.Time         // when the last of all blocks that have been read was complete
+	reach   int64             // estimateReach of the block that was read last, or 0
 
 	pool *Pool // nil unless there are blocks
 	idle *time.Timer
@@ -112,7 +113,7 @@ func (w *Window) Read(ctx context.Context, pool *Pool, f *File, p []byte, off in
 		if !periodic.IsClosed(b.done) {
 			return n, err
 		}
-		w.reach.Store(estimateReach(b.lead, b.took))
+		w.recordArrival(b)
 		if loan != nil && n == 0 && len(data) >= len(p) {
 			*loan = Loan{Data: data[:len(p)], Buffer: b.buf.Retain()}
 			return len(p), nil
@@ -132,6 +133,19 @@ func (w *Window) Read(ctx context.Context, pool *Pool, f *File, p []byte, off in
 		return n, ctx.Err()
 	}
 	return n, nil
+}
+
+// recordArrival estimates the node's speed from a complete block that is being read.
+func (w *Window) recordArrival(b *block) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+
+	// The node may have served b before the blocks that precede it. Its own time would then count their bytes but not
+	// their transfer, and a slow node would get ever more requests.
+	if arrived := b.started.Add(b.took); arrived.After(w.arrived) {
+		w.arrived = arrived
+	}
+	w.reach = estimateReach(b.queued, w.arrived.Sub(b.started))
 }
 
 // acquire records a read, refills the window, and returns references to the blocks that cover a prefix of the read.
@@ -187,7 +201,7 @@ func (w *Window) fill(pool *Pool, f *File, read extent) {
 	}
 	added := w.policy.plan(budget{
 		Limits: pool.Limits, fileBytes: f.Size, chunkBytes: f.ChunkBytes,
-		share: pool.PoolBytes / windows, free: pool.PoolBytes - pool.bytes.Load(), reach: w.reach.Load(),
+		share: pool.PoolBytes / windows, free: pool.PoolBytes - pool.bytes.Load(), reach: w.reach,
 	})
 	if len(added) > 0 && w.pool == nil {
 		w.pool = pool
@@ -197,9 +211,20 @@ func (w *Window) fill(pool *Pool, f *File, read extent) {
 		pool.windows.Add(1)
 	}
 	for _, e := range added {
+		queued := e.length() + w.countPending(extent{read.off, e.off})
 		w.blocks[e] = pool.fetch(f.Read, e)
-		w.blocks[e].lead = e.end - read.end
+		w.blocks[e].queued = queued
 	}
+}
+
+// countPending returns the bytes of the blocks in a range that have yet to arrive.
+func (w *Window) countPending(within extent) (bytes int64) {
+	for e, b := range w.blocks {
+		if e.overlaps(within) && !periodic.IsClosed(b.done) {
+			bytes += e.length()
+		}
+	}
+	return bytes
 }
 
 // release drops blocks. With the last one, the window gives up its share of the pool.
