@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/benchfs/benchfs/internal/job/manifest"
+	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -25,6 +26,18 @@ func (m *Planner) ListOriginals() iter.Seq[posix.Ino] { return maps.Keys(m.manif
 func (m *Planner) ListCopies(a *posix.Attr) (copies []Name) {
 	for _, e := range m.manifest.byIno[a.Ino] {
 		if e.hasDataOf(a) {
+			copies = append(copies, Name{e.formatPath(), &e.Copy})
+		}
+	}
+	return copies
+}
+
+// ListSpares is ListCopies for a released file whose stub has this version and these checksums. It also finds the
+// copies that a successor could not match with their inode, because that had left the directory or been touched.
+func (m *Planner) ListSpares(a *posix.Attr, version string, sums blocksum.Sums) (copies []Name) {
+	for _, e := range m.manifest.byIno[a.Ino] {
+		// Hard links have one version in a directory. In S3, only their checksums need to be equal.
+		if e.hasDataOf(a) || e.Size == a.Size && (e.Version == version || sums != "" && e.Sums == sums) {
 			copies = append(copies, Name{e.formatPath(), &e.Copy})
 		}
 	}

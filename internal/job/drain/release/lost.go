@@ -46,7 +46,7 @@ func (s *Stubs) Rescue(ctx context.Context, lost map[posix.Ino]error) error {
 func (s *Stubs) stashSpares(ctx context.Context, files []wire.StubInfo) ([]Place, error) {
 	spares := make([]Place, len(files))
 	parallel.ForEach(len(files), concurrentRequests, func(i int) {
-		spares[i] = s.findIntactCopy(ctx, &files[i].Attr)
+		spares[i] = s.findIntactCopy(ctx, &files[i])
 	})
 	return s.stash(ctx, spares)
 }
@@ -71,9 +71,10 @@ func (s *Stubs) redirectLost(ctx context.Context, files []wire.StubInfo) error {
 }
 
 // findIntactCopy returns a published file with the data of an inode that is not known to be lost, if there is one.
-func (s *Stubs) findIntactCopy(ctx context.Context, a *posix.Attr) Place {
+func (s *Stubs) findIntactCopy(ctx context.Context, f *wire.StubInfo) Place {
+	lost := s.Locate(f.Stub)
 	for _, d := range s.drains {
-		for _, c := range d.Planner.ListCopies(a) {
+		for _, c := range d.Planner.ListSpares(&f.Attr, lost.Version, lost.Sums) {
 			if name := publish.ConvertName(c); !publish.IsLost(d.Dest.CheckFile(ctx, name, false)) {
 				return Place{d, name}
 			}

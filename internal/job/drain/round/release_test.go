@@ -497,6 +497,18 @@ func TestLastHardLinkIsNotDestroyed(t *testing.T) {
 			f.must(f.job.Rename("/out/best", "/away"), f.runRound())
 			f.must(f.job.Rename("/away", "/out/final"), f.job.Link("/out/final", "/out/a"))
 		},
+		"moved out before a takeover": func(f *fixture) {
+			f.do("-dst/a -/out/a")
+			f.must(f.job.Rename("/out/best", "/away"))
+			f.succeed("+dst:/out")
+			f.must(f.runRound())
+			f.must(f.job.Rename("/away", "/out/final"), f.job.Link("/out/final", "/out/a"))
+		},
+		"touched before a takeover": func(f *fixture) {
+			f.do("-dst/a")
+			f.must(f.job.Rename("/out/best", "/out/final"), f.job.Chtimes("/out/a", time.Now(), time.Unix(1, 0)))
+			f.succeed("+dst:/out")
+		},
 	}
 	for name, history := range histories {
 		t.Run(name, func(t *testing.T) {
