@@ -28,6 +28,7 @@ import (
 type fakeAgent struct {
 	down      atomic.Bool
 	exited    atomic.Bool
+	fetches   atomic.Bool
 	disarmed  bool
 	events    []string
 	usage     control.Usage
@@ -50,6 +51,9 @@ func (a *fakeAgent) RoundTrip(r *http.Request) (*http.Response, error) {
 	}
 	if r.URL.Path == string(control.MethodStop) {
 		a.exited.Store(true)
+	}
+	if r.URL.Path == string(control.MethodFetch) {
+		a.fetches.Store(true)
 	}
 	w := httptest.NewRecorder()
 	if r.URL.Path == string(control.MethodRejoin) && time.Now().Before(a.daemonBackAt) {

@@ -40,21 +40,39 @@ func (s *fetcherSet) recruit(ctx context.Context, count, limit int) error {
 	candidates := s.nodes[s.tried:max(min(count, len(s.nodes)), s.tried)]
 	s.tried += len(candidates)
 
-	// The source was checked on the launching host, but a compute node may lack that file system or a route to S3.
-	// A fetcher there would fail the reads that it is assigned. So a failed probe only excludes the node.
-	able, _ := callEach(ctx, candidates, probeTimeout, func(ctx context.Context, n *node) (*node, error) {
-		_, err := retryCall(ctx, n, control.MethodProbe, s.source.Source)
-		return n, err
-	})
-	s.members = append(s.members, able...)
-	_, err := callEach(ctx, able, requestTimeout, func(ctx context.Context, n *node) (control.None, error) {
-		r := control.FetchRequest{Attachment: s.source, Requests: s.getShare(limit, n)}
+	// Each node starts as soon as its own probe has succeeded. The command may be running already, so a silent node
+	// would otherwise delay its reads, and leave it without any fetcher if this process were killed meanwhile. The
+	// first shares therefore assume that all candidates will join. The next exchange hands out the rest.
+	expected := fetcherSet{maxShare: s.maxShare, members: slices.Concat(s.members, candidates)}
+	var mu sync.Mutex // guards s.members
+	_, err := callEach(ctx, candidates, probeTimeout+requestTimeout,
+		func(ctx context.Context, n *node) (control.None, error) {
+			// A fetcher that does not see the source would fail the reads that it is assigned.
+			if !s.seesSource(ctx, n) {
+				return control.None{}, nil
+			}
+			mu.Lock()
+			s.members = append(s.members, n)
+			mu.Unlock()
 
-		// Recorded before it is sent, so that an agent that is relaunched at any later time fetches too.
-		n.update(func() { n.state.Fetches = append(n.state.Fetches, r) })
-		return retryCall(ctx, n, control.MethodFetch, r)
-	})
+			// Recorded before it is sent, so that an agent that is relaunched at any later time fetches too.
+			r := control.FetchRequest{Attachment: s.source, Requests: expected.getShare(limit, n)}
+			n.update(func() { n.state.Fetches = append(n.state.Fetches, r) })
+			return retryCall(ctx, n, control.MethodFetch, r)
+		})
+
+	// In another order, some shares would fall at the next exchange, and the sum could exceed the limit meanwhile.
+	s.members = slices.DeleteFunc(expected.members, func(n *node) bool { return !slices.Contains(s.members, n) })
 	return err
+}
+
+// seesSource probes a node. The source was checked on the launching host, but a compute node may lack that file system
+// or a route to S3.
+func (s *fetcherSet) seesSource(ctx context.Context, n *node) bool {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	_, err := retryCall(ctx, n, control.MethodProbe, s.source.Source)
+	return err == nil
 }
 
 // exchange divides a limit among the fetchers, and returns the sum of their samples. Failures need no handling: a
