@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/job/attach"
+	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/launch/nodedir"
 	"github.com/benchfs/benchfs/internal/job/launch/process"
@@ -78,11 +79,26 @@ func (j *Job) checkArguments(ctx context.Context, dirs ...string) error {
 		if spec.Drain && spec.Out && !spec.IsS3() {
 			j.newDirs = append(j.newDirs, listMissingDirs(spec.External)...)
 		}
-		if err := stage.Check(ctx, spec, warn); err != nil {
+		if err := checkSpec(ctx, spec, warn); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// checkSpec is [stage.Check], and also tries the storage of a plain stage-out to a directory. That gets its work area
+// only after the command, when it would be too late to refuse the job.
+func checkSpec(ctx context.Context, spec stage.Spec, warn func(string)) error {
+	err := stage.Check(ctx, spec, warn)
+	if err != nil || !spec.Out || spec.Drain || spec.IsS3() {
+		return err
+	}
+
+	limits, err := publish.CheckDirectory(ctx, spec.External)
+	if err == nil && limits != 0 {
+		warn(filetree.Quote(spec.External) + ": " + limits.String())
+	}
+	return spec.AddHint(spec.WrapError(err))
 }
 
 // listMissingDirs returns the directories that [os.MkdirAll] would create for an absolute path, parents first.

@@ -182,16 +182,16 @@ func (s Spec) WrapError(err error) error {
 }
 
 // Check verifies that the external side of s can be read or, if s.Out is set, written. It creates a missing destination
-// directory. warn gets a line about each limit of the storage. A drain's directory must not change yet, so the
-// drain completes that check once it has its work area.
+// directory. warn gets a line about each known flaw of a server. Of a directory it checks only the permissions, since
+// trying its storage needs a work area.
 func Check(ctx context.Context, s Spec, warn func(string)) (err error) {
 	switch {
 	case !s.Out:
 		err = checkSource(ctx, s, warn)
-	case s.Drain && !s.IsS3():
-		err = checkDrainDir(s.External)
+	case s.IsS3():
+		err = checkBucket(ctx, s, warn)
 	default:
-		err = checkDestination(ctx, s, warn)
+		err = checkDir(s)
 	}
 	return s.AddHint(s.WrapError(err))
 }
@@ -204,7 +204,7 @@ func checkSource(ctx context.Context, s Spec, warn func(string)) error {
 	return err
 }
 
-func checkDestination(ctx context.Context, s Spec, warn func(string)) error {
+func checkBucket(ctx context.Context, s Spec, warn func(string)) error {
 	location, err := access.Locate(ctx, s.External)
 	if err != nil {
 		return err
@@ -223,24 +223,15 @@ func checkDestination(ctx context.Context, s Spec, warn func(string)) error {
 			"unless its administrator has set Seaweed-X-Amz-Allow-Empty-Folders=true on the bucket")
 	}
 
-	dir := "."
-	if s.IsS3() {
-		dir = store.WorkDir
-	}
-	limits, err := dst.Check(ctx, dir)
+	_, err = dst.Check(ctx, store.WorkDir) // a bucket has no limits
 	if s.Drain && store.IsFull(err) {
 		return nil // the drain removes old versions when it opens the destination, and fails then if it has no room
 	}
-	if err != nil && !errors.Is(err, store.ErrCannotResume) { // no job resumes from a stage-out
-		return err
-	}
-	if limits != 0 {
-		warn(filetree.Quote(s.External) + ": " + limits.String())
-	}
-	return nil
+	return err
 }
 
-func checkDrainDir(dir string) error {
+func checkDir(s Spec) error {
+	dir := s.External
 	if err := os.MkdirAll(dir, 0o777); err != nil {
 		return err
 	}
@@ -249,11 +240,11 @@ func checkDrainDir(dir string) error {
 		return err
 	}
 
-	// The directory's mtime and mode are part of the drained state. Creating a file would change the first, and the
-	// second may be read-only, which does not stop the drain of its owner.
+	// The mtime and mode of a drain's directory are part of its state. Creating a file would change the first, and
+	// the second may be read-only, which does not stop the drain of its owner.
 	err = unix.Access(dir, unix.R_OK|unix.W_OK|unix.X_OK)
 	isOwner := int(filetree.Attr(info).UID) == os.Geteuid()
-	if err == nil || err == unix.EACCES && isOwner {
+	if err == nil || err == unix.EACCES && isOwner && s.Drain {
 		return nil
 	}
 	return fmt.Errorf("cannot create files there: %w", err)

@@ -85,7 +85,4 @@ func TestCheck(t *testing.T) {
 	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
 		t.Errorf("the destination holds %v, %v", left, err)
 	}
-	if err := Check(t.Context(), Spec{Out: true, Path: "/", External: "/proc"}, func(string) {}); err == nil {
-		t.Error("accepted a destination that is not writable")
-	}
 }

@@ -3,8 +3,11 @@ package publish
 import (
 	"context"
 	"errors"
+	"fmt"
+	"io/fs"
 
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/store/access"
 )
 
 // assumedLimits hold until a check has succeeded. A file system with these accepts the calls, but harms other files.
@@ -34,6 +37,55 @@ func (d *Dest) CheckStorage(ctx context.Context) (store.Limits, error) {
 		err = nil // no job resumes from a stage-out
 	}
 	return limits, err
+}
+
+// CheckDirectory is [Dest.CheckStorage] for a plain stage-out that has yet to open its directory. It takes no lock
+// file, since no later job could tell that of a killed job from that of a running one.
+func CheckDirectory(ctx context.Context, dir string) (limits store.Limits, _ error) {
+	location, err := access.Locate(ctx, dir)
+	if err != nil {
+		return 0, err
+	}
+	d, err := newDest(ctx, location, access.Open)
+	if err != nil {
+		return 0, errors.Unwrap(err) // the caller names the destination
+	}
+	tr := d.backend.(*tree)
+	defer tr.close()
+
+	// A work area that stays behind harms nothing, so a failure to remove it must not stop the job.
+	defer func() { _ = tr.leave(context.WithoutCancel(ctx)) }()
+
+	// The tag comes first. After a kill, an attachment would otherwise take the area for one of the user's directories.
+	err = tr.createInArea(ctx, func() (err error) {
+		if err := tr.writeTag(); err != nil {
+			return err
+		}
+		tr.removeAbandonedChecks(ctx)
+		limits, err = tr.store.Check(ctx, store.WorkDir)
+		return err
+	})
+	if errors.Is(err, store.ErrCannotResume) {
+		return limits, nil // no job resumes from a stage-out
+	}
+	if _, isRaw := err.(*fs.PathError); isRaw {
+		err = fmt.Errorf("cannot create files there: %w", store.DropPath(err))
+	}
+	return limits, err
+}
+
+// removeAbandonedChecks removes what killed calls of [CheckDirectory] have left. It ignores errors, since those
+// directories are tiny, and may belong to other users.
+func (tr *tree) removeAbandonedChecks(ctx context.Context) {
+	names, _ := tr.readNames(store.WorkDir)
+	for _, name := range names {
+		if !store.IsTemp(name) {
+			continue
+		}
+		if e, _ := tr.stat(ctx, store.WorkDir+"/"+name); e != nil && store.IsAbandoned(e.Entry) {
+			_ = tr.removeAll(ctx, e.Path)
+		}
+	}
 }
 
 // check tries the file system in dir. It adopts the limits only if it has found them all.

@@ -35,7 +35,8 @@ func (tr *tree) list(ctx context.Context, dir string) ([]store.Entry, error) {
 	return slices.DeleteFunc(entries, func(e store.Entry) bool { return e.Path == "" }), err
 }
 
-func (tr *tree) enter(ctx context.Context, lockFile item) error {
+// createInArea calls create once the work area exists. create must add an entry to it, which then keeps it in place.
+func (tr *tree) createInArea(ctx context.Context, create func() error) error {
 	// The last job to leave may remove the area at any time, and another user's job may have created it without having
 	// set its mode yet. Both take one system call, for which these attempts allow about a second.
 	const attempts = 10
@@ -46,13 +47,16 @@ func (tr *tree) enter(ctx context.Context, lockFile item) error {
 			return err
 		}
 
-		err := tr.createFile(lockFile.path(), nil)
-		if err == nil {
-			break
-		}
+		err := create()
 		if !isGone(err) && !store.IsDenied(err) || i == attempts || !delay.Wait(ctx) {
 			return err
 		}
+	}
+}
+
+func (tr *tree) enter(ctx context.Context, lockFile item) error {
+	if err := tr.createInArea(ctx, func() error { return tr.createFile(lockFile.path(), nil) }); err != nil {
+		return err
 	}
 
 	// NFS may map this user to another.
