@@ -175,7 +175,14 @@ func TestIsPending(t *testing.T) {
 	}
 }
 
-func TestJobTakesNameOfClosedDirectory(t *testing.T) {
+// The paths of the directory's owner must stay valid, since a job of that user may be using them.
+func TestClosedDirectoryKeepsItsName(t *testing.T) {
+	for _, state := range []string{"ckpt=1 logs/x=2", "ckpt=1 logs=2"} {
+		t.Run(state, func(t *testing.T) { takeNameOfClosedDirectory(t, state) })
+	}
+}
+
+func takeNameOfClosedDirectory(t *testing.T, state string) {
 	s := newSite(t, local)
 	must(t, os.Mkdir(s.join("logs"), 0o700), s.write("logs/theirs", "0", false), os.Chmod(s.join("logs"), 0))
 	if _, err := os.ReadDir(s.join("logs")); err == nil {
@@ -192,11 +199,13 @@ func TestJobTakesNameOfClosedDirectory(t *testing.T) {
 		return nil
 	})
 
-	tx := j.diff(parseModel("ckpt=1 logs/x=2"), nil)
+	tx := j.diff(parseModel(state), nil)
 	for i := range tx.Dirs {
 		tx.Dirs[i].IsNew = true
 	}
 	_, err := Commit(j.ctx, tx)
-	must(t, err)
-	s.expectFiles("ckpt=1 logs~/theirs=0 logs/x=2")
+	if !store.IsDenied(err) || !strings.Contains(err.Error(), `"logs" is another user's private directory`) {
+		t.Errorf("Commit returned %v", err)
+	}
+	s.expectFiles("logs/theirs=0")
 }

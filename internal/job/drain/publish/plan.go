@@ -261,8 +261,8 @@ func (t *txn) inspectDirs(ctx context.Context) error {
 			}
 
 			found, err := t.statDir(ctx, d.Path)
-			if found.isDir() && d.isNew && t.tree != nil && t.tree.isClosed(found) {
-				return t.moveClosedDir(ctx, found)
+			if found.isDir() && d.isNew && t.tree != nil {
+				err = t.tree.checkNotPrivate(found)
 			}
 			if found.isDir() {
 				d.Existed = true

@@ -202,24 +202,16 @@ func (tr *tree) checkWritable(dir *entry) error {
 	return &fs.PathError{Op: "write to", Path: dir.Path, Err: err}
 }
 
-// isClosed reports whether a directory is another user's, and this one may neither list nor change it.
-func (tr *tree) isClosed(dir *entry) bool {
+// checkNotPrivate refuses an entry of the job that has the name of a directory which this user may neither list nor
+// change. The restore has left that out, so the job could not see it. A conflict name would break the paths of its
+// owner, whose own job may be using them, and leaving out the job's entry would publish only a part of each snapshot.
+func (tr *tree) checkNotPrivate(dir *entry) error {
 	err := tr.at(dir.Path, func(dir int, name string) error { return unix.Faccessat(dir, name, unix.R_OK, 0) })
-	return store.IsDenied(err) && store.IsDenied(tr.checkWritable(dir))
-}
-
-// moveClosedDir resolves the conflict between a directory that the restore has left out, and one of the same name that
-// the job has made. Leaving out the job's instead would publish only a part of each snapshot.
-func (t *txn) moveClosedDir(ctx context.Context, dir *entry) error {
-	// This precedes the record, since a mount point or a sticky parent would refuse it in each recovery too.
-	to := t.dest.nameConflict(dir.Path, t.item.id)
-	if err := t.move(ctx, t, dir, to); err != nil {
-		return fmt.Errorf("%q is another user's private directory, so give the job's another name: %w", dir.Path, err)
+	if !store.IsDenied(err) || !store.IsDenied(tr.checkWritable(dir)) {
+		return nil
 	}
-
-	t.dest.warn(fmt.Sprintf("conflict: the job has created %q, so another user's private directory of that name "+
-		"has been renamed to %q", dir.Path, to))
-	return nil
+	return fmt.Errorf("%q is another user's private directory, so use another name in the job: %w",
+		dir.Path, unix.EACCES)
 }
 
 // checkRemovable is checkWritable for an entry of a sticky directory.

@@ -63,9 +63,17 @@ func (tr *tree) prepare(ctx context.Context, t *txn, plan *plan) error {
 			}
 		}
 
-		if !s.Remove {
-			s.Slot = p.chooseSlot(s.Path, formatIndexed(newKind, i))
+		if s.Remove {
+			continue
 		}
+
+		// The step would give a directory that is in its way a conflict name.
+		if t.Exact && plan.found[i].isDir() {
+			if err := tr.checkNotPrivate(plan.found[i]); err != nil {
+				return err
+			}
+		}
+		s.Slot = p.chooseSlot(s.Path, formatIndexed(newKind, i))
 	}
 
 	if err := p.countUsers(ctx); err != nil {
