@@ -255,16 +255,19 @@ func TestDrainGivesUpOldVersionsWhenFull(t *testing.T) {
 		done`, "to make room for new results")
 }
 
-// The user repairs a checkpoint after a failure. A crash loop follows, and then a result that can never fit.
+// The user repairs a checkpoint after a failure. A crash loop follows, and then results that can never fit: a new
+// file, and an append that fits only once, while it needs room to be staged and to be applied.
 func TestDrainKeepsRepairedCheckpoint(t *testing.T) {
 	s := newEquippedSite(t)
-	mustSucceed(t, s.Hosts[0].RunAsRoot("cd "+s.Home+" && mkdir disk && mount -t tmpfs -o size=5M none disk"))
+	mustSucceed(t, s.Hosts[0].RunAsRoot("cd "+s.Home+" && mkdir disk && mount -t tmpfs -o size=20M none disk"))
 	expectOnHost(t, s.Hosts[0], `set -e; mkdir disk/out; echo first >disk/out/last
 		fail() { ! benchfs run --scratch b --mount $PWD/fs --drain disk/out:/out -- sh -ec "$1; exit 3" 2>&1; }
 		fail 'echo 1 >fs/out/last'
 		echo repaired >disk/out/last
 		fail 'echo 2 >fs/out/last'
 		fail 'echo 3 >fs/out/last'
-		fail 'head -c 6M /dev/urandom >fs/out/core'
+		fail 'head -c 21M /dev/urandom >fs/out/core'
+		head -c 8M /dev/urandom >disk/out/log
+		fail 'head -c 8M /dev/urandom >>fs/out/log'
 		cat disk/out/.benchfs/previous.*/last`, "repaired")
 }

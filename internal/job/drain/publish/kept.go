@@ -234,14 +234,27 @@ func (d *Dest) MakeRoom(ctx context.Context, bytes int64) bool {
 // anyway, it spares the sets that are the most likely to have a good checkpoint.
 func (d *Dest) MakeRoomForFiles(ctx context.Context, size int64) bool {
 	// Some space was left, and a set that goes needlessly may have the last good checkpoint. A retry asks again.
-	need := demand{bytes: size / 2}
+	return d.makeRoom(ctx, demand{bytes: size / 2, shortfall: d.measureShortfall(size)})
+}
 
+// MakeRoom is [Dest.MakeRoomForFiles] for the commit that e has refused. It removes one directory at a time.
+func (e *FullError) MakeRoom(ctx context.Context) bool {
+	need := demand{bytes: 1}
+	if reserve, ok := errors.AsType[*reserveError](e); ok {
+		need.shortfall = e.Dest.measureShortfall(reserve.bytes)
+	}
+	return e.Dest.makeRoom(ctx, need)
+}
+
+// measureShortfall returns by how many bytes size is known to exceed the free space.
+func (d *Dest) measureShortfall(size int64) int64 {
 	// A quota may allow less than the file system has free, but never more. A bucket does not tell.
 	var st unix.Statfs_t
-	if tr, ok := d.backend.(*tree); ok && unix.Fstatfs(int(tr.top.Fd()), &st) == nil && st.Blocks > 0 {
-		need.shortfall = size - int64(min(st.Bfree*uint64(st.Bsize), uint64(size)))
+	tr, isTree := d.backend.(*tree)
+	if !isTree || unix.Fstatfs(int(tr.top.Fd()), &st) != nil || st.Blocks == 0 {
+		return 0
 	}
-	return d.makeRoom(ctx, need)
+	return size - int64(min(st.Bfree*uint64(st.Bsize), uint64(size)))
 }
 
 // demand is a request for room.

@@ -132,7 +132,7 @@ func (e *StaleError) Error() string {
 	return fmt.Sprintf("the staged file %q is missing or incomplete", e.Staged[0])
 }
 
-// FullError tells which destination lacks space; see [Dest.MakeRoom].
+// FullError tells which destination lacks space; see [FullError.MakeRoom].
 type FullError struct {
 	error
 	Dest *Dest

@@ -362,6 +362,14 @@ func (tr *tree) updateAttrs(ctx context.Context, name string, mode fs.FileMode, 
 	return tr.statExisting(ctx, name)
 }
 
+// reserveError is the failure to reserve space, with the size that was needed.
+type reserveError struct {
+	error
+	bytes int64
+}
+
+func (e *reserveError) Unwrap() error { return e.error }
+
 func (p *preparation) reserveSpace(ctx context.Context) error {
 	var growth int64
 	for _, s := range p.t.Steps {
@@ -372,7 +380,7 @@ func (p *preparation) reserveSpace(ctx context.Context) error {
 	size := minReserve + reservePerName*int64(len(p.t.Steps)+len(p.t.Dirs)) + growth
 
 	// The patched files themselves cannot be extended yet, since that would change their mtimes.
-	return p.createFile(p.t.join(reserveFile), func(f *os.File) error {
+	err := p.createFile(p.t.join(reserveFile), func(f *os.File) error {
 		err := p.run(operation{call: "fallocate", path: f.Name()}, func() error {
 			return unix.Fallocate(int(f.Fd()), 0, 0, size)
 		})
@@ -387,6 +395,10 @@ func (p *preparation) reserveSpace(ctx context.Context) error {
 		}
 		return p.fillReserve(ctx, f, size)
 	})
+	if err != nil {
+		return &reserveError{error: err, bytes: size}
+	}
+	return nil
 }
 
 // fillReserve writes random bytes, since a file system that compresses would give zeros no space.

@@ -150,7 +150,7 @@ func (r *Round) handleRefusal(ctx context.Context, err error) error {
 	}
 
 	full, isFull := errors.AsType[*publish.FullError](err)
-	if isStale || isFull && full.Dest.MakeRoom(ctx, 1) {
+	if isStale || isFull && full.MakeRoom(ctx) {
 		return fmt.Errorf("%w: %w", ErrRetry, err)
 	}
 	return err
