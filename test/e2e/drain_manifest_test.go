@@ -53,7 +53,7 @@ func TestUndoSaysWhatStaysChanged(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
 	undo := func() string { return sh(t, j.dir, Build(t)+"/benchfs drain undo out 2>&1") }
-	const gap = "since that job"
+	const gap = "those changes remain"
 
 	j.runScript(0, "--drain out:/out", "cd out; mkdir dir other; echo a >dir/a; ln dir/a link")
 	j.runScript(1, "--drain out:/out", "rm out/link; exit 1")
@@ -63,8 +63,8 @@ func TestUndoSaysWhatStaysChanged(t *testing.T) {
 	sh(t, j.dir, "[ out/dir/a -ef out/link ]")
 
 	j.runScript(1, "--drain out:/out", "chmod 711 out/other; benchfs drain wait; exit 1")
-	if out := undo(); !strings.Contains(out, "out/other' has been added, changed") {
-		t.Errorf("the undo does not name the later job's change:\n%s", out)
+	if out := undo(); !strings.Contains(out, gap) {
+		t.Errorf("the undo does not warn of the later job's change:\n%s", out)
 	}
 }
 

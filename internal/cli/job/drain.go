@@ -222,7 +222,6 @@ type undone struct {
 	ID        string     `json:"id"`
 	Reverse   string     `json:"reverse,omitempty"` // the ID whose undo reverses this one
 	Lost      []string   `json:"lost"`              // paths whose old versions no longer exist
-	Changed   []string   `json:"changed"`           // other paths that have changed since, and stay so
 	Conflicts []conflict `json:"conflicts"`
 }
 
@@ -251,15 +250,10 @@ func undo(ctx context.Context, a *app.App, arg, id string) error {
 		a.Warn("the job's earliest old versions had been removed to make room, " +
 			"so this goes back only to a state from after its failure")
 	}
-	if u.IsUncertain {
-		a.Warn("the work area's records are incomplete or corrupt, so BenchFS cannot tell whether other files have " +
-			"changed since that job; check the destination before you resume, for example with 'find -newer'")
-	}
-	changed := []string{}
-	for _, name := range u.Changed {
-		name = store.JoinAddress(top, name)
-		a.Warn(filetree.Quote(name) + " has been added, changed, touched or removed since that job, and stays so")
-		changed = append(changed, name)
+	if u.HasGap {
+		a.Warn("other files may have been added, changed or removed since that job; no old versions of them are " +
+			"kept, so those changes remain; BenchFS cannot tell which files, or whether they were only touched; " +
+			"check the destination before you resume, for example with 'find -newer'")
 	}
 	lost := []string{}
 	for _, name := range u.Lost {
@@ -268,8 +262,7 @@ func undo(ctx context.Context, a *app.App, arg, id string) error {
 		lost = append(lost, name)
 	}
 	if a.JSON {
-		out := undone{ID: u.ID, Reverse: u.Reverse, Lost: lost, Changed: changed, Conflicts: conflicts}
-		return app.PrintJSON(a.Out, out)
+		return app.PrintJSON(a.Out, undone{ID: u.ID, Reverse: u.Reverse, Lost: lost, Conflicts: conflicts})
 	}
 	a.Printf("%s: brought back the files that were kept as %s\n", a.Printable(top), a.Printable(u.ID))
 	if u.Reverse != "" {

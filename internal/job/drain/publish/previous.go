@@ -34,12 +34,11 @@ type set struct {
 	// that too, may expire first.
 	Inherited map[string]string
 
+	OthersHash uint64 // see hashOthers
+
 	item      item
 	isCorrupt bool // the index is unreadable, so only the user can tell what the files are
-
-	// Only loadSince sets these; see [Undone].
-	changed     []string
-	isUncertain bool
+	hasGap    bool // see [Undone].HasGap; only loadSince sets it
 }
 
 // oldFile is what a path had before a set. Its Version is None if the path was unused.
@@ -63,10 +62,6 @@ func newSet(it item) *set {
 
 // locateIndex returns the one path in a set that no old version can have.
 func (s *set) locateIndex() string { return s.item.dir() + "/" + store.WorkDir }
-
-// locateOthers returns the file with the result of hashOthers. It lists the whole destination and only an undo needs
-// it, so it is not part of the index, which each job reads several times.
-func (s *set) locateOthers() string { return s.locateIndex() + "-others" }
 
 // loadSet returns an empty set if there is no index.
 func loadSet(ctx context.Context, b backend, it item) (*set, error) {
@@ -102,26 +97,21 @@ func (s *set) addFile(later *oldFile) {
 	f.NowSums = later.NowSums
 }
 
-func (s *set) hasPath(name string) bool {
-	_, hasDir := s.Dirs[name]
-	return hasDir || s.Files[name] != nil
-}
-
-// hashOthers returns, by path, a hash of each entry in m that s has not changed. An undo leaves those alone, so it
-// leads back to the state before s only if they still have the same hashes.
-func (s *set) hashOthers(m manifest.Manifest) map[string]uint64 {
-	hashes := map[string]uint64{}
+// hashOthers returns a hash of the entries in m that s has not changed. An undo leaves those alone, so it leads back
+// to the state before s only if they still have the same hash.
+func (s *set) hashOthers(m manifest.Manifest) (sum uint64) {
 	for name, e := range m {
-		// The version of a directory says nothing that its entries do not.
+		// Addition does not depend on the order. The version of a directory says nothing that its entries do not.
+		_, hasDir := s.Dirs[name]
 		switch {
-		case s.hasPath(name):
+		case s.Files[name] != nil || hasDir:
 		case e.Mode.IsDir():
-			hashes[name] = xxhash.Sum64String(fmt.Sprintln(e.Mode.Perm()))
+			sum += xxhash.Sum64String(fmt.Sprintln(name, e.Mode.Perm()))
 		default:
-			hashes[name] = xxhash.Sum64String(fmt.Sprintln(e.Mode.Perm(), e.Version))
+			sum += xxhash.Sum64String(fmt.Sprintln(name, e.Mode.Perm(), e.Version))
 		}
 	}
-	return hashes
+	return sum
 }
 
 // addOtherLinks adds the paths in m that are hard links of the files that s has just kept, and that have not changed.
@@ -163,12 +153,11 @@ func (s *set) addDir(d dirStep) {
 	}
 }
 
-// nameCopy returns where to keep the old version of a path. That is under a hash if the key would be too long or
-// could be one of the set's own, or if the user has turned a file into a directory, or the reverse, since the set
-// began.
+// nameCopy returns where to keep the old version of a path. That is under a hash if the key would be too long, or if
+// the user has turned a file into a directory, or the reverse, since the set began.
 func (s *set) nameCopy(d *Dest, name string) string {
 	own := s.item.dir() + "/" + name
-	isUsable := d.checkLength(own) == nil && !strings.HasPrefix(own, s.locateIndex()+"-") && !s.Dirs[name].Existed
+	isUsable := d.checkLength(own) == nil && !s.Dirs[name].Existed
 	for dir := path.Dir(name); dir != "."; dir = path.Dir(dir) {
 		isUsable = isUsable && (s.Files[dir] == nil || s.Files[dir].Copy.Path == "")
 	}
@@ -252,7 +241,6 @@ func (t *txn) extendSet(ctx context.Context) error {
 	// The manifest still describes the old versions. Without it, an undo can verify neither them nor its outcome,
 	// which is no reason to hold back the job's last results.
 	recorded, err := t.dest.ReadManifest(ctx)
-	hasManifest := err == nil
 	if err != nil {
 		t.dest.warn("the old versions are kept without their checksums: " + err.Error())
 	}
@@ -295,18 +283,8 @@ func (t *txn) extendSet(ctx context.Context) error {
 		s.IsPartial = t.Continues
 	}
 	s.Last = t.item.id
+	s.OthersHash = s.hashOthers(recorded)
 	s.InS3 = t.dest.location.IsS3()
-
-	// This list serves only a warning, so a lack of space for it must not cost the old versions.
-	if hasManifest && t.item.job.isDrain() {
-		if err := t.checkHeld(ctx); err != nil {
-			return err
-		}
-		err := save(ctx, t.backend, s.locateOthers(), s.hashOthers(recorded))
-		if err != nil && !store.IsFull(err) {
-			return err
-		}
-	}
 	return t.saveSet(ctx, s)
 }
 

@@ -84,45 +84,25 @@ func TestProgressOutlastsCrashLoop(t *testing.T) {
 	s.expectKept("12")
 }
 
-func TestUndoNamesChangesOfExpiredSet(t *testing.T) {
-	for id, want := range map[string]string{"1": "[new]", "3": "[]"} {
+func TestUndoReportsGap(t *testing.T) {
+	for id, want := range map[string]bool{"1": true, "3": false} {
 		s := newSite(t, local)
 		j := s.fail("c=0", "c=1", "c=2 new=2", "c=3 new=2")
-		if u, err := Undo(j.ctx, s.location, id); err != nil || fmt.Sprint(u.Changed) != want || u.IsUncertain {
+		if u, err := Undo(j.ctx, s.location, id); err != nil || u.HasGap != want {
 			t.Errorf("Undo returned %+v, %v", u, err)
 		}
 	}
 }
 
-func TestUndoNamesChangesOfJobWithoutSet(t *testing.T) {
+func TestUndoReportsJobWithoutSet(t *testing.T) {
 	s := newSite(t, local)
-	s.fail("c=0 same=0 edited=0 gone=0", "c=1 same=0 edited=0 gone=0")
+	s.fail("c=0", "c=1")
 	killed := s.drain("killed")
-	killed.restore(parseModel("c=1 same=0 edited=0 gone=0"))
-	killed.publish(parseModel("c=1 same=0 edited=22 new=2"), "")
-	u, err := Undo(killed.ctx, s.location, "1")
-	if err != nil || fmt.Sprint(u.Changed) != "[edited gone new]" || u.IsUncertain {
+	killed.restore(parseModel("c=1"))
+	killed.publish(parseModel("c=1 new=2"), "")
+	if u, err := Undo(killed.ctx, s.location, "1"); err != nil || !u.HasGap {
 		t.Errorf("Undo returned %+v, %v", u, err)
 	}
-}
-
-func TestSetIsKeptWithoutRoomToListOtherFiles(t *testing.T) {
-	s := newSite(t, local)
-	j := s.drain("job")
-	j.publish(parseModel("c=0"), "")
-	j.setHook(s.denySpace("-others", "*"))
-	j.publish(parseModel("c=1"), "set")
-	if u, err := Undo(j.ctx, s.location, "set"); err != nil || !u.IsUncertain {
-		t.Errorf("Undo returned %+v, %v", u, err)
-	}
-	s.expectFiles("c=0")
-}
-
-func TestOldVersionDoesNotTakeNameOfSetsOwnFile(t *testing.T) {
-	s := newSite(t, local)
-	s.fail(".benchfs-others=0", ".benchfs-others=1")
-	s.undo("1")
-	s.expectFiles(".benchfs-others=0")
 }
 
 func TestCorruptSetStaysUntilSuccess(t *testing.T) {

@@ -26,12 +26,8 @@ type Undone struct {
 	Conflicts []Conflict
 	Lost      []string // paths that are left as they are, because their old versions no longer exist
 	IsPartial bool     // the set lacks its first transactions, whose changes therefore stay
+	HasGap    bool     // other paths may have changed since the set was made, and those changes stay
 	Warnings  []string // as in [Recovery]; also set if the undo fails
-
-	// Changed has the other paths that later jobs have changed, or have found changed. Those changes stay. IsUncertain
-	// means that there may be such paths, but that the records which would tell are missing or corrupt.
-	Changed     []string
-	IsUncertain bool
 }
 
 // Undo brings back what a set has replaced or removed, and removes what it has added. It destroys nothing, since it
@@ -93,8 +89,7 @@ func (d *Dest) undo(ctx context.Context, items []item, id string) (Undone, error
 
 	conflicts := slices.Concat(d.recovery.Conflicts, results[0].Conflicts)
 	return Undone{
-		ID: chosen.id, Reverse: p.Keep, Conflicts: conflicts, Lost: lost, IsPartial: s.IsPartial,
-		Changed: s.changed, IsUncertain: s.isUncertain,
+		ID: chosen.id, Reverse: p.Keep, Conflicts: conflicts, Lost: lost, IsPartial: s.IsPartial, HasGap: s.hasGap,
 	}, nil
 }
 
@@ -194,7 +189,7 @@ func (d *Dest) loadSince(ctx context.Context, chosen item) (*set, error) {
 	all := newSet(chosen)
 	all.IsPartial = sets[first].IsPartial
 	for _, s := range sets[first:] {
-		all.isUncertain = all.isUncertain || s.isCorrupt
+		all.hasGap = all.hasGap || s.isCorrupt
 		for _, f := range s.Files {
 			all.addFile(f)
 		}
@@ -204,30 +199,17 @@ func (d *Dest) loadSince(ctx context.Context, chosen item) (*set, error) {
 	}
 
 	// Plain stage-outs share their destination with other jobs on purpose.
-	if !chosen.job.isDrain() {
+	if all.hasGap || !chosen.job.isDrain() {
 		return all, nil
 	}
 
-	all.changed, err = d.listChangedOthers(ctx, sets[first], all)
-	all.isUncertain = errors.Is(err, errCorrupt)
-	if err != nil && !all.isUncertain { // otherwise the old versions are usable all the same
-		return nil, err
-	}
-	return all, nil
-}
-
-// listChangedOthers returns the paths that an undo of all does not take back to their state before first, in order. It
-// returns errCorrupt if it cannot tell.
-func (d *Dest) listChangedOthers(ctx context.Context, first, all *set) (changed []string, _ error) {
-	var before map[string]uint64
-	if found, err := load(ctx, d.backend, first.locateOthers(), &before); !found {
-		return nil, cmp.Or(err, errCorrupt)
-	}
-
 	// A later job keeps no set if it is killed, and sets expire. So the outcome of the undo is predicted from the
-	// manifest, and compared with the state that the first set has noted.
+	// manifest, and compared with the state that the chosen set has noted.
 	outcome, err := d.ReadManifest(ctx)
-	if err != nil {
+	if errors.Is(err, manifest.ErrCorrupt) {
+		all.hasGap = true // the old versions are usable all the same
+		return all, nil
+	} else if err != nil {
 		return nil, err
 	}
 	for name, f := range all.Files {
@@ -244,19 +226,8 @@ func (d *Dest) listChangedOthers(ctx context.Context, first, all *set) (changed 
 			delete(outcome, name)
 		}
 	}
-
-	// The set may have gained paths since it has stored the hashes.
-	maps.DeleteFunc(before, func(name string, _ uint64) bool { return first.hasPath(name) })
-
-	for name, hash := range first.hashOthers(outcome) {
-		if old, existed := before[name]; !existed || old != hash {
-			changed = append(changed, name)
-		}
-		delete(before, name)
-	}
-	changed = slices.AppendSeq(changed, maps.Keys(before))
-	slices.Sort(changed)
-	return changed, nil
+	all.hasGap = sets[first].hashOthers(outcome) != sets[first].OthersHash
+	return all, nil
 }
 
 // findOldContents points each Copy in s to a file that starts with the old contents. It takes the paths for which there
