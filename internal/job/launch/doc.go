@@ -28,9 +28,9 @@
 //
 // An agent is armed while it knows of results that await stage-out. If the coordinator is lost then, three of the
 // agents, the candidates, try in turn to replace it. A candidate claims the job by pinging all agents (claim.go). If a
-// majority admits it and none refuses, it becomes the successor, which is the new coordinator (takeover.go). If it finds
-// no majority, it withdraws, and stays only if it has reached another candidate. The other agents stay for as long as
-// a candidate responds (agent/succession.go).
+// majority admits it and none refuses, it becomes the successor, which is the new coordinator (takeover.go). If it
+// finds no majority, it withdraws, and stays only if it has reached another candidate. The other agents stay for as
+// long as a candidate responds (agent/succession.go).
 //
 // A rank is always the number of an instance. An agent that has died is relaunched by the coordinator, which is not a
 // takeover.

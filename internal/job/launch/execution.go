@@ -197,8 +197,9 @@ func (e *execution) finish(ctx, waiting context.Context, s *finalizer, record jo
 	g := o.g
 	profiles, salvageable, stageErr := s.saveResults(ctx, o)
 
-	// Rank 0 asks its instances later in any case, and rides out an outage then. But a failed stage-out must be blamed on
-	// a vanished host now, before the nodes learn whether the job was interrupted. A user who has aborted wants no wait.
+	// Rank 0 asks its instances later in any case, and rides out an outage then. But a failed stage-out must be blamed
+	// on a vanished host now, before the nodes learn whether the job was interrupted. A user who has aborted the
+	// stage-out wants no further wait.
 	mustConfirm := (j.instances == nil || stageErr != nil) && ctx.Err() == nil
 	i.lostNode = j.instances != nil && j.instances.HasLostInstance() || s.hasLostNode(waiting, mustConfirm)
 	i.lostDestination = o.isSuperseded()

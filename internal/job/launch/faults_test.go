@@ -261,15 +261,16 @@ func TestWaitForWritersNamesItsLimit(t *testing.T) {
 	}
 }
 
-// With a node lost, a successor gives writers all of the grace period, but does not give its rest to a hung commit.
-func TestSuccessorSpendsGraceOnlyOnWriters(t *testing.T) {
+// With a node lost, a successor gives the grace period to the commands, but not to other writers or a hung commit.
+func TestSuccessorSpendsGraceOnlyOnCommands(t *testing.T) {
 	const grace = time.Minute
 	for _, c := range []struct {
 		tasks []control.Task
 		want  time.Duration
 	}{
 		{nil, degradedTimeout},
-		{[]control.Task{{Name: "writer"}}, grace + 2*time.Second},
+		{[]control.Task{{Name: "sidecar"}}, degradedTimeout + 2*time.Second},
+		{[]control.Task{{Name: "trainer", IsDescendant: true}}, grace + 2*time.Second},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			lost := &fakeAgent{}

@@ -64,6 +64,7 @@ type finalizer struct {
 	// degradedLimit bounds the waits before stage-out while a node is lost, from start on.
 	degradedLimit time.Duration
 	isStopped     bool // the job was told to end, so --grace limits the wait for writers, and not --linger
+	isInGrace     bool // see awaitGrace
 
 	listLeftovers func() []string // describes the descendants of the command; nil if this process has run none
 	leftovers     []string        // its last result
@@ -80,10 +81,14 @@ func newFinalizer(g *group, specs []stage.Spec) *finalizer {
 
 // awaitGrace is awaitWriters for a successor, whose wait includes the grace period of the commands. The node of the
 // lost coordinator is usually lost too, but that must not cut short what the user has asked for.
+//
+// Only the commands' own processes get more than degradedTimeout. Their grace period may have begun long before the
+// takeover, and their instances kill them when it ends. Any other writer would be given that period a second time.
 func (s *finalizer) awaitGrace(ctx context.Context, grace time.Duration) {
 	s.isStopped = true
-	s.degradedLimit = max(degradedTimeout, grace)
+	s.isInGrace = true
 	s.awaitWriters(ctx, grace)
+	s.isInGrace = false
 
 	// What the commands have not used must not go to a commit that hangs, since SIGKILL may come before stage-out. But
 	// the mounts always get the time that the default grace period leaves them.
@@ -91,9 +96,21 @@ func (s *finalizer) awaitGrace(ctx context.Context, grace time.Duration) {
 	s.degradedLimit = max(degradedTimeout, time.Since(s.start)+forCommits)
 }
 
+// isHurried reports whether degradedLimit applies.
+func (s *finalizer) isHurried() bool {
+	runsCommand := func(n *node) bool {
+		e := s.endings[n]
+		return !e.silent && slices.ContainsFunc(e.usage.Tasks, func(t control.Task) bool { return t.IsDescendant })
+	}
+	if s.isInGrace && slices.ContainsFunc(s.g.nodes, runsCommand) {
+		return false
+	}
+	return !s.g.isWhole()
+}
+
 // isOutOfTime reports whether a node is lost, and the waits before stage-out have used up degradedLimit.
 func (s *finalizer) isOutOfTime() bool {
-	return !s.g.isWhole() && time.Since(s.start) > s.degradedLimit
+	return s.isHurried() && time.Since(s.start) > s.degradedLimit
 }
 
 // awaitWriters waits until no node has a task or an open result. It gives up when timeout has passed, ctx is
@@ -139,7 +156,7 @@ func (s *finalizer) awaitWriters(ctx context.Context, timeout time.Duration) (ha
 // describeLimit says for how long awaitWriters will wait with that timeout.
 func (s *finalizer) describeLimit(timeout time.Duration) string {
 	limit := timeout.Round(time.Second).String()
-	if !s.g.isWhole() && timeout > s.degradedLimit {
+	if s.isHurried() && timeout > s.degradedLimit {
 		return fmt.Sprintf("%v (%s if the lost nodes return)", s.degradedLimit, limit)
 	}
 	return limit
@@ -422,7 +439,8 @@ func (s *finalizer) assessWriters(v *verdict, node string, e *ending) {
 		if s.isStopped {
 			remedy = "Let it end sooner after SIGTERM, or raise --grace"
 		}
-		v.problems = append(v.problems, fmt.Errorf("%s: a background process had not finished writing. %s", node, remedy))
+		problem := fmt.Errorf("%s: a background process had not finished writing. %s", node, remedy)
+		v.problems = append(v.problems, problem)
 	}
 }
 

@@ -117,7 +117,8 @@ func (f taskFinder) inspect(stat procfs.ProcStat, inNewSession bool) (t control.
 	// The path of the secret is unique to this run, so a process that has it descends from the command. Without it,
 	// one that is older than the mount cannot be a task, and one with a terminal is the user, who has logged in to
 	// look.
-	t.Owned = bytes.Contains(env, []byte(f.entry+"\x00"))
+	t.IsDescendant = bytes.Contains(env, []byte(f.entry+"\x00"))
+	t.Owned = t.IsDescendant
 	if t.Owned || stat.Starttime <= f.mount.Started || stat.TTY != 0 {
 		return t, t.Owned
 	}

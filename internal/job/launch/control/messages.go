@@ -98,7 +98,8 @@ type Task struct {
 	// is an example.
 	Passive bool
 
-	Owned bool // certainly a part of the job, so it ends with it
+	Owned        bool // certainly a part of the job, so it ends with it
+	IsDescendant bool // it has the command's environment, and so has been started by the command
 }
 
 // CheckReply is what a drain must know about a mount before it trusts a snapshot.
