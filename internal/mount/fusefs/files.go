@@ -226,10 +226,6 @@ func (f *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) (status fuse.Status) {
 	h := f.handles.file(in.Fh)
 	h.inode.inWriteback.Store(false)
 
-	// Otherwise the last name that each thread has opened would count as cached for another second, and its recall
-	// would have to wait for the directory's lock.
-	f.dentries.RecordWakeUp(in.Pid)
-
 	// A thread that closes the file has finished its write call, so no further part of its append can follow. This
 	// applies even if there is nothing to flush.
 	h.endAppend(f.cfg.Volume, in.Pid)

@@ -105,23 +105,6 @@ func (m testMount) readElsewhere(name string) string {
 	return string(data)
 }
 
-// The recall of a name that counts as cached has to wait for its directory's lock.
-func TestCloseShowsThatDentryTimeoutHasBegun(t *testing.T) {
-	const timeout = 100 * time.Millisecond
-	withMount(t, Config{EntryTimeout: timeout}, func(t *testing.T, m testMount) {
-		var file fuse.CreateOut
-		create := fuse.CreateIn{InHeader: on(rootID), Flags: unix.O_RDWR, Mode: 0o666}
-		create.Pid = uint32(os.Getpid())
-		m.ok(m.Create(nil, &create, "f", &file))
-		flush := fuse.FlushIn{InHeader: on(file.NodeId), Fh: file.Fh}
-		flush.Pid = create.Pid
-		m.ok(m.Flush(nil, &flush))
-		expect(t, "cached at first", m.dentries.IsCached(rootID, "f"), true)
-		time.Sleep(2 * timeout)
-		expect(t, "cached after the timeout", m.dentries.IsCached(rootID, "f"), false)
-	})
-}
-
 // A handler that takes node ID 1 for the cluster's root would escape from the mounted directory.
 func TestRequestsStayInSubdir(t *testing.T) {
 	withMount(t, Config{}, func(t *testing.T, m testMount) {

@@ -204,28 +204,6 @@ func TestStreamAcknowledgesCompletedRevocations(t *testing.T) {
 	})
 }
 
-// The lock of the name's directory may be held by a call that waits for another mount's acknowledgment, while that
-// mount waits for ours in the same way.
-func TestStreamDoesNotWaitForNameInSharedDirectory(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		in := newTestSession(t).Stream
-		in.hasShare = func(posix.Ino) bool { return true }
-		in.begin = func(r *wire.Revocation) func(context.Context) error {
-			if r.Name == "uncached" {
-				return nil
-			}
-			return func(ctx context.Context) error { return wait.Closed(ctx, nil) }
-		}
-		in.acks.hold()
-		in.receive(&wire.StreamReply{Revocations: []wire.Revocation{{Seq: 1, Name: "a"}, {Seq: 2, Name: "uncached"}}})
-		start := time.Now()
-		if acks := in.acks.collect(); time.Since(start) > 0 || !slices.Equal(acks, []uint64{2}) {
-			t.Errorf("acknowledged %v after %v, want [2] at once", acks, time.Since(start))
-		}
-		in.acks.hold() // the first one needs no leader then
-	})
-}
-
 func TestDelegationBackoffDoubles(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := newTestSession(t).Dirs

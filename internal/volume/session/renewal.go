@@ -369,8 +369,7 @@ const (
 // Stream receives a session's revocations in order, and acknowledges them.
 type Stream struct {
 	*core
-	begin    func(*wire.Revocation) (finish func(context.Context) error)
-	hasShare func(dir posix.Ino) bool
+	begin func(*wire.Revocation) (finish func(context.Context) error)
 
 	start   sync.Once
 	running atomic.Bool
@@ -461,14 +460,7 @@ func (in *Stream) receive(reply *wire.StreamReply) {
 		// The rest can block for long: on a flush, on a kernel lock whose holder waits for the leader, or on a
 		// renewal, which may be our caller. So each runs in its own goroutine and is acknowledged by itself. A
 		// failed one is not acknowledged, since the leader would conclude that we have stopped using the right.
-		//
-		// The stream's next call does not wait for the invalidation of a name in a directory that we keep changing.
-		// That needs the directory's lock. If two mounts remove files there, each holds the lock until the other's next
-		// call has brought an acknowledgment. Both would then stand still for maxAckDelay.
-		isExpected := r.Name == "" || r.Take != 0 || !in.hasShare(r.Ino)
-		if isExpected {
-			in.acks.expect()
-		}
+		in.acks.expect()
 		in.env.Tasks.Go(func() {
 			seqs := []uint64{r.Seq}
 
@@ -477,14 +469,14 @@ func (in *Stream) receive(reply *wire.StreamReply) {
 				in.log.Debug("revocation not completed; the leader will wait for its timeout", zap.Error(err))
 				seqs = nil
 			}
-			in.acks.add(seqs, isExpected, in.sendAcks)
+			in.acks.add(seqs, in.sendAcks)
 		})
 	}
 
 	// These share one acknowledgment. It may need an RPC, which must not be made under the lock.
 	if len(done) > 0 {
 		in.acks.expect()
-		in.env.Tasks.Go(func() { in.acks.add(done, true, in.sendAcks) })
+		in.env.Tasks.Go(func() { in.acks.add(done, in.sendAcks) })
 	}
 }
 
@@ -592,7 +584,7 @@ func (s *Session) beginInvalidate(r *wire.Revocation) (finish func()) {
 type ackQueue struct {
 	mu      sync.Mutex
 	seqs    []uint64
-	open    int           // calls of add that have been announced since hold, and not made
+	open    int           // revocations since hold that have not completed
 	held    bool          // the next call of the stream will take seqs
 	sending bool          // a call of add is sending, and will take seqs next
 	drained chan struct{} // if not nil, closed when open reaches 0
@@ -613,15 +605,12 @@ func (q *ackQueue) expect() {
 	q.open++
 }
 
-// add queues completed revocations. It sends the queue unless another caller is going to. isExpected says that expect
-// has announced this call.
-func (q *ackQueue) add(done []uint64, isExpected bool, send func([]uint64)) {
+// add queues completed revocations. It sends the queue unless another caller is going to.
+func (q *ackQueue) add(done []uint64, send func([]uint64)) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.seqs = append(q.seqs, done...)
-	if isExpected {
-		q.open--
-	}
+	q.open--
 	if q.open <= 0 && q.drained != nil {
 		close(q.drained)
 		q.drained = nil
@@ -640,7 +629,7 @@ func (q *ackQueue) add(done []uint64, isExpected bool, send func([]uint64)) {
 	}
 }
 
-// collect returns the queue, once the expected revocations have completed or maxAckDelay has passed.
+// collect returns the queue, once the revocations since hold have completed or maxAckDelay has passed.
 func (q *ackQueue) collect() []uint64 {
 	q.mu.Lock()
 	defer q.mu.Unlock()

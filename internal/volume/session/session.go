@@ -92,7 +92,7 @@ func New(env *Env, id uint64, writers Writers) *Session {
 	c.lease.Store(int64(initialLease))
 	s := &Session{core: c, writers: writers, Opens: newReadOpens(), Cache: metacache.New(resources.Memory())}
 	s.Queue = newQueue(s)
-	s.Stream = &Stream{core: c, begin: s.beginRevocation, hasShare: s.Cache.HasShare}
+	s.Stream = &Stream{core: c, begin: s.beginRevocation}
 	s.Dirs = &Delegations{core: c, cache: s.Cache, queue: s.Queue, mutate: s.MutateWithin}
 	s.Dirs.demand = newDirDemand()
 	s.atimes.last = map[posix.Ino]posix.Time{}

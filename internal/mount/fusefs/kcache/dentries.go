@@ -171,13 +171,6 @@ func (d *Dentries) extendLocked(dir uint64, name string, loan dentry) {
 	}
 }
 
-// RecordWakeUp notes that a thread has made a synchronous request, and so has applied all earlier responses.
-func (d *Dentries) RecordWakeUp(tid uint32) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.wakeUps.finish(tid, d.conn.now())
-}
-
 // IsCached reports whether the kernel may still use a dentry without a lookup.
 func (d *Dentries) IsCached(dir uint64, name string) bool {
 	_, isUsable := d.findLoan(dir, name)
@@ -293,10 +286,7 @@ func (d *Dentries) notify(dir uint64) {
 		key := d.key(dir, next.name)
 		loan := d.findLocked(key)
 		isLoan := loan.serial != 0 && !strings.HasPrefix(next.name, "/")
-
-		// Each notification lines up for the lock behind all local callers. A queue can therefore outlast its loans,
-		// and must then not hold up the later notifications.
-		if isLoan && d.conn.now() < loan.findEndLocked() || !next.onlyIfLent {
+		if isLoan || !next.onlyIfLent {
 			d.mu.Unlock()
 			d.conn.Notifier.EntryNotify(dir, next.name)
 			d.mu.Lock()

@@ -55,20 +55,6 @@ func TestQueuedInvalidationEndsWithItsLoan(t *testing.T) {
 	})
 }
 
-func TestQueuedInvalidationIsSkippedOnceItsLoanHasExpired(t *testing.T) {
-	withFile(t, "", func(t *testing.T, f *fixture) {
-		d := f.conn.NewDentries()
-		d.Lend(f.conn.Begin(1), 2, "a", false, lease, 0)
-		d.RecordWakeUp(1)
-		f.kernel.dirLock = make(chan struct{})
-		d.Drop(2, "b", func() {})
-		d.Invalidate(2, "a")
-		close(f.kernel.dirLock)
-		synctest.Wait()
-		f.expectEvents("invalidations", "wait 200ms, drop b")
-	})
-}
-
 // The kernel uses a removed name until the system call has completed, which only the directory's lock tells us.
 func TestRemovalIsConfirmedByDirectoryLock(t *testing.T) {
 	withFile(t, "", func(t *testing.T, f *fixture) {

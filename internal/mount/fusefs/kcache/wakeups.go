@@ -4,9 +4,9 @@ import "maps"
 
 // wakeUps tells by when the timeouts of a directory's dentries have begun. The kernel begins one when the calling
 // thread wakes up, which can take expirySlack on an overloaded host. But a thread that has made another lookup,
-// has closed a file or has exited, has woken up. So that allowance is needed at most for the last response of each
-// living thread. With the allowance for all responses, another host would wait a second to take over a tree that has
-// just been built. Recalls of single files use the same proof; see dentry.findEndLocked.
+// or has exited, has woken up. So that allowance is needed only for the last response of each living thread. With the
+// allowance for all responses, another host would wait a second to take over a tree that has just been built. Recalls
+// of single files use the same proof; see dentry.findEndLocked.
 type wakeUps struct {
 	last     map[uint32]*dentryResponse // by thread
 	finished map[uint64]instant         // by directory, when all other responses have been applied
