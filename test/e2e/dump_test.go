@@ -232,8 +232,8 @@ func checkCorruptDumpsRejected(t *testing.T, c *Cluster, name string) {
 			return b
 		},
 		"trailing data": func(b []byte) []byte { return append(b, 0) },
-		"unsupported format version 10": func(b []byte) []byte {
-			b[8]++
+		"unsupported format version 255": func(b []byte) []byte {
+			b[8] = 255
 			return b
 		},
 		"not a metadata snapshot":        func(b []byte) []byte { return b[1:] },
