@@ -131,7 +131,7 @@ func TestReadersBesideAWriter(t *testing.T) {
 							s.version.Add(1)
 						}
 						if err := s.checkRead(&w, buf[:read.length()], read.off); err != nil {
-							t.Logf("seed %d: %v", seed, err)
+							t.Errorf("seed %d: %v", seed, err)
 							return
 						}
 					}
