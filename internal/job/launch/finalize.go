@@ -92,7 +92,7 @@ func (s *finalizer) awaitGrace(ctx context.Context, grace time.Duration) {
 
 	// What the commands have not used must not go to a commit that hangs, since SIGKILL may come before stage-out. But
 	// the mounts always get the time that the default grace period leaves them.
-	const forCommits = 2 * time.Second
+	const forCommits = degradedTimeout - timing.CommandGrace
 	s.degradedLimit = max(degradedTimeout, time.Since(s.start)+forCommits)
 }
 
