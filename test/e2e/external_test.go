@@ -174,7 +174,11 @@ func keepJobBusy(t *testing.T, c *Cluster) (stop func()) {
 	worker.Go(func() (err error) {
 		for i := 0; ctx.Err() == nil && err == nil; i++ {
 			name := fmt.Sprint("/data/", i%20)
-			if err = f.WriteFile(name, make([]byte, 10_000), 0o644); err == nil {
+			err = f.WriteFile(name, make([]byte, 10_000), 0o644)
+
+			// Only the second read can hit a cache, since the write has expired the file's entries. The page shows the
+			// last minute, so the hits must continue for however long a slow machine takes to get there.
+			for reads := 0; reads < 2 && err == nil; reads++ {
 				_, err = f.ReadFile(name)
 			}
 			time.Sleep(20 * time.Millisecond)
