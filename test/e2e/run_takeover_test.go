@@ -258,6 +258,21 @@ func TestSuccessorWaitsForGracePeriod(t *testing.T) {
 	j.home.await("the nodes to stop", func() bool { return len(j.Hosts[2].ListProcesses()) == 0 })
 }
 
+// A program that clears its environment, or overwrites it with a process title, is still a part of the command. This
+// one does not touch the mount before it saves, so nothing but its place in the process tree shows that.
+func TestSuccessorWaitsForCommandWithoutEnvironment(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newPerNodeJob(t)
+	const line = byDirectory + `--grace 2m --replicas 3 --stage-out out -- sh -ec 'cd $BENCHFS_MOUNT
+		if [ $NODE_RANK = 1 ]; then save="trap \"sleep 25; echo saved >1; exit\" TERM"; fi
+		exec env -i sh -ec "$save
+			echo started; while :; do sleep 0.1; done"'`
+	j.awaitOutput("started", j.startAll(line)...)
+	j.Hosts[0].Signal(hosts.Any, syscall.SIGKILL)
+	j.expectExit(interrupted, "", 1, 2)
+	j.expectSaved(1)
+}
+
 // A host vanishes so late that its pings have not been missed when the stage-out ends.
 func TestHostVanishesAtEndOfStageOut(t *testing.T) {
 	tier.Require(t, tier.Long)

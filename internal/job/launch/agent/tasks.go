@@ -19,8 +19,9 @@ import (
 	"github.com/benchfs/benchfs/internal/mount/activity"
 )
 
-// taskFinder recognizes a job's processes, wherever they are in the process tree. Most have the job's environment.
-// Those that ssh has started lack it, but are younger than the mount, and have used the mount or refer to it.
+// taskFinder recognizes a job's processes, wherever they are in the process tree. Most have the job's environment, or
+// are below the command's reaper. Those that ssh has started are neither, but they are younger than the mount, and have
+// used the mount or refer to it.
 type taskFinder struct {
 	entry   string // NAME=VALUE of a variable that only this job's processes have
 	mount   control.MountState
@@ -32,6 +33,7 @@ func (f taskFinder) list() (tasks []control.Task) {
 	var stats []procfs.ProcStat
 	older := map[int]bool{0: true} // sessions that began before the job; 0 is one that is not visible
 	started := map[int]uint64{}
+	children := map[int][]int{}
 
 	// A session is older than the job if any of its processes is, so all must be seen before the first is
 	// classified. Zombies are left out: they write nothing, and no signal ends them.
@@ -40,15 +42,66 @@ func (f taskFinder) list() (tasks []control.Task) {
 			older[stat.Session] = older[stat.Session] || stat.Starttime <= f.mount.Started
 			stats = append(stats, stat)
 			started[stat.PID] = stat.Starttime
+			children[stat.PPID] = append(children[stat.PPID], stat.PID)
 		}
 	}
 	f.writers = clearReusedIDs(f.writers, started)
+
+	belowReaper := map[int]bool{}
+	for parent := range children {
+		if f.isOwnReaper(parent) {
+			markDescendants(belowReaper, children, parent)
+		}
+	}
 	for _, stat := range stats {
-		if t, ok := f.inspect(stat, !older[stat.Session]); ok {
+		if t, ok := f.inspect(stat, !older[stat.Session], belowReaper[stat.PID]); ok {
 			tasks = append(tasks, t)
 		}
 	}
 	return tasks
+}
+
+// markDescendants adds the descendants of root to found.
+func markDescendants(found map[int]bool, children map[int][]int, root int) {
+	for _, child := range children[root] {
+		// The listing of /proc is not atomic, so a reused ID could make a process seem its own descendant.
+		if !found[child] {
+			found[child] = true
+			markDescendants(found, children, child)
+		}
+	}
+}
+
+// isOwnReaper reports whether a process is the reaper of one of this job's commands.
+func (f taskFinder) isOwnReaper(pid int) bool {
+	dir := fmt.Sprint("/proc/", pid)
+	if !isOwnProcess(dir) {
+		return false
+	}
+	line, _ := os.ReadFile(dir + "/cmdline")
+	if !isReaper(line) {
+		return false
+	}
+	env, _ := os.ReadFile(dir + "/environ")
+	return f.isJobEnvironment(env)
+}
+
+// isOwnProcess reports whether the process with this directory in /proc is the user's. The environ file of a process
+// that is not dumpable, such as a setuid program, belongs to root, so such a process counts as root's.
+func isOwnProcess(dir string) bool {
+	var file unix.Stat_t
+	return unix.Stat(dir+"/environ", &file) == nil && int(file.Uid) == os.Geteuid()
+}
+
+// isJobEnvironment reports whether the contents of /proc/PID/environ have been inherited from the job's command. The
+// entry holds the path of the secret, which is unique to this run.
+func (f taskFinder) isJobEnvironment(env []byte) bool {
+	return bytes.Contains(env, []byte(f.entry+"\x00"))
+}
+
+// isReaper reports whether the contents of /proc/PID/cmdline are those of a reaper.
+func isReaper(line []byte) bool {
+	return process.IsReaper(strings.Split(strings.TrimSuffix(string(line), "\x00"), "\x00"))
 }
 
 // tick is the unit of times in /proc: Linux's USER_HZ is 100.
@@ -86,19 +139,17 @@ func isOtherSlurmJob(env []byte) bool {
 // inspect reports whether stage-out should wait for a process. Missing a task can lose its output, but killing
 // another of the user's processes is worse. So weak evidence suffices for waiting, and only strong evidence sets
 // t.owned.
-func (f taskFinder) inspect(stat procfs.ProcStat, inNewSession bool) (t control.Task, ok bool) {
+func (f taskFinder) inspect(stat procfs.ProcStat, inNewSession, isBelowReaper bool) (t control.Task, ok bool) {
 	dir := fmt.Sprint("/proc/", stat.PID)
 
-	// Skip the processes of other users, even if root runs the job and could kill them. The environ file of a
-	// process that is not dumpable, such as a setuid program, belongs to root, so such a process counts as root's.
-	var file unix.Stat_t
-	if unix.Stat(dir+"/environ", &file) != nil || int(file.Uid) != os.Geteuid() {
+	// Skip the processes of other users, even if root runs the job and could kill them.
+	if !isOwnProcess(dir) {
 		return t, false
 	}
 
 	// The command's parent would pass for a shell that writes through its children.
 	line, _ := os.ReadFile(dir + "/cmdline")
-	if process.IsReaper(strings.Split(strings.TrimSuffix(string(line), "\x00"), "\x00")) {
+	if isReaper(line) {
 		return t, false
 	}
 
@@ -114,10 +165,12 @@ func (f taskFinder) inspect(stat procfs.ProcStat, inNewSession bool) (t control.
 		return t, t.Wrote != ""
 	}
 
-	// The path of the secret is unique to this run, so a process that has it descends from the command. Without it,
-	// one that is older than the mount cannot be a task, and one with a terminal is the user, who has logged in to
-	// look.
-	t.IsDescendant = bytes.Contains(env, []byte(f.entry+"\x00"))
+	// The environment alone would miss a program that has cleared it, as 'env -i' does, or has overwritten it with a
+	// process title. The reaper alone would miss the tasks that srun has started for the command.
+	//
+	// Of the other processes, one that is older than the mount cannot be a task, and one with a terminal is the user,
+	// who has logged in to look.
+	t.IsDescendant = isBelowReaper || f.isJobEnvironment(env)
 	t.Owned = t.IsDescendant
 	if t.Owned || stat.Starttime <= f.mount.Started || stat.TTY != 0 {
 		return t, t.Owned

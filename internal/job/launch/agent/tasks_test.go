@@ -1,6 +1,8 @@
 package agent
 
 import (
+	"fmt"
+	"os"
 	"os/exec"
 	"slices"
 	"syscall"
@@ -41,6 +43,34 @@ func TestSubmittedJobIsNoTask(t *testing.T) {
 		got := findTask(taskFinder{entry: "JOB=a"}, startTask(t, ":", env, "JOB=a"))
 		if got.Owned != want || (got.PID != 0) != want {
 			t.Errorf("with %s: %+v", env, got)
+		}
+	}
+}
+
+// A shell whose arguments are those of a reaper starts a process without an environment, two levels below itself.
+func TestProcessBelowOwnReaperIsDescendant(t *testing.T) {
+	const script = `env -i sh -ec 'sh -ec "echo \$\$; read line"; :'; :`
+	dir := t.TempDir()
+	treetest.Must(t, os.WriteFile(dir+"/reaper", []byte(script), 0o600))
+	treetest.Must(t, os.WriteFile(dir+"/other", []byte(script), 0o600))
+
+	for _, c := range []struct {
+		argument, env string
+		want          bool
+	}{{"reaper", "JOB=a", true}, {"reaper", "JOB=b", false}, {"other", "JOB=a", false}} {
+		cmd := exec.Command("sh", c.argument, "3")
+		cmd.Dir = dir
+		cmd.Env = []string{c.env}
+		in, inErr := cmd.StdinPipe()
+		out, err := cmd.StdoutPipe()
+		treetest.Must(t, inErr, err, cmd.Start())
+		t.Cleanup(func() { _, _ = in.Close(), cmd.Wait() })
+
+		var pid int
+		_, err = fmt.Fscan(out, &pid)
+		treetest.Must(t, err)
+		if got := findTask(taskFinder{entry: "JOB=a"}, pid); got.IsDescendant != c.want || got.Owned != c.want {
+			t.Errorf("%+v: %+v", c, got)
 		}
 	}
 }

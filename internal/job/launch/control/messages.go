@@ -99,7 +99,7 @@ type Task struct {
 	Passive bool
 
 	Owned        bool // certainly a part of the job, so it ends with it
-	IsDescendant bool // it has the command's environment, and so has been started by the command
+	IsDescendant bool // the command has started it, as its environment or the process tree shows
 }
 
 // CheckReply is what a drain must know about a mount before it trusts a snapshot.

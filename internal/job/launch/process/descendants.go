@@ -38,6 +38,7 @@ func startReaper(program string, cmd *exec.Cmd) (*Descendants, error) {
 	// The reaper inherits its end under the same number. ExtraFiles would replace descriptor 3, which a launcher may
 	// have passed for the command, as MPICH does with PMI_FD.
 	d.reaper = exec.Command(program, reaperArgument, strconv.Itoa(ends[1]))
+	d.reaper.Env = cmd.Environ() // an agent recognizes the reapers of its job by it
 	d.reaper.Stdin = os.Stdin
 	d.reaper.Stdout = os.Stdout
 	d.reaper.Stderr = os.Stderr
