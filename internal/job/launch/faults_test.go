@@ -32,6 +32,7 @@ type fakeAgent struct {
 	disarmed  bool
 	events    []string
 	usage     control.Usage
+	inspect   func() control.Usage // replaces usage unless it is nil
 	finalized control.FinalizeResult
 
 	daemonBackAt time.Time // unless it is zero, the daemon has crashed
@@ -63,8 +64,12 @@ func (a *fakeAgent) RoundTrip(r *http.Request) (*http.Response, error) {
 	var ping control.PingRequest
 	_ = json.NewDecoder(r.Body).Decode(&ping) // other requests leave it empty
 	hasCrashedDaemon := !a.daemonBackAt.IsZero()
+	usage := a.usage
+	if a.inspect != nil {
+		usage = a.inspect()
+	}
 	err := json.NewEncoder(w).Encode(map[string]any{
-		string(control.MethodInspect): a.usage, string(control.MethodFinalize): a.finalized,
+		string(control.MethodInspect): usage, string(control.MethodFinalize): a.finalized,
 		string(control.MethodPing): control.PingReply{
 			Uncommitted: []string{"/out/recent"},
 			Events:      a.events[ping.Seen.Count:], Seen: control.EventCursor{Count: len(a.events)},
@@ -283,6 +288,34 @@ func TestSuccessorSpendsGraceOnlyOnCommands(t *testing.T) {
 			s.finalize(t.Context())
 			if waited := time.Since(s.start); waited < c.want || waited > c.want+2*time.Second {
 				t.Errorf("%+v: stage-out begins after %v", c, waited)
+			}
+		})
+	}
+}
+
+// A command exits long after degradedTimeout, and the mount learns a moment later that the exit has closed its file.
+func TestSuccessorWaitsForFilesOfExitedCommand(t *testing.T) {
+	for late := time.Duration(0); late < maxInspectInterval; late += maxInspectInterval / 10 {
+		synctest.Test(t, func(t *testing.T) {
+			exit := time.Now().Add(2*control.LostAfter + 3*degradedTimeout + late)
+			release := exit.Add(minWriterWait * 9 / 10)
+			running := &fakeAgent{inspect: func() (u control.Usage) {
+				if time.Now().Before(exit) {
+					u.Tasks = []control.Task{{Name: "trainer", IsDescendant: true}}
+				}
+				if time.Now().Before(release) {
+					u.Open = []string{"/out/checkpoint"}
+				}
+				return u
+			}}
+			lost := &fakeAgent{}
+			g := attachFakes(t, running, lost)
+			lost.exited.Store(true)
+			time.Sleep(2 * control.LostAfter)
+
+			newFinalizer(g, []stage.Spec{{Path: "/out"}}).awaitGrace(t.Context(), time.Hour)
+			if after := time.Since(release); after < 0 || after > maxInspectInterval {
+				t.Errorf("the wait has ended %v after the file was released", after)
 			}
 		})
 	}

@@ -64,7 +64,7 @@ type finalizer struct {
 	// degradedLimit bounds the waits before stage-out while a node is lost, from start on.
 	degradedLimit time.Duration
 	isStopped     bool // the job was told to end, so --grace limits the wait for writers, and not --linger
-	isInGrace     bool // see awaitGrace
+	isInGrace     bool // awaitGrace is in progress
 
 	listLeftovers func() []string // describes the descendants of the command; nil if this process has run none
 	leftovers     []string        // its last result
@@ -96,21 +96,18 @@ func (s *finalizer) awaitGrace(ctx context.Context, grace time.Duration) {
 	s.degradedLimit = max(degradedTimeout, time.Since(s.start)+forCommits)
 }
 
-// isHurried reports whether degradedLimit applies.
-func (s *finalizer) isHurried() bool {
+// isAwaitingCommands reports whether awaitGrace is in progress, and the last inspection has found a command running.
+func (s *finalizer) isAwaitingCommands() bool {
 	runsCommand := func(n *node) bool {
 		e := s.endings[n]
 		return !e.silent && slices.ContainsFunc(e.usage.Tasks, func(t control.Task) bool { return t.IsDescendant })
 	}
-	if s.isInGrace && slices.ContainsFunc(s.g.nodes, runsCommand) {
-		return false
-	}
-	return !s.g.isWhole()
+	return s.isInGrace && slices.ContainsFunc(s.g.nodes, runsCommand)
 }
 
 // isOutOfTime reports whether a node is lost, and the waits before stage-out have used up degradedLimit.
 func (s *finalizer) isOutOfTime() bool {
-	return s.isHurried() && time.Since(s.start) > s.degradedLimit
+	return !s.g.isWhole() && time.Since(s.start) > s.degradedLimit
 }
 
 // awaitWriters waits until no node has a task or an open result. It gives up when timeout has passed, ctx is
@@ -138,6 +135,12 @@ func (s *finalizer) awaitWriters(ctx context.Context, timeout time.Duration) (ha
 			return hasWaited
 		}
 
+		// A running command pushes the limit ahead of itself. It may exit just before the next inspection, and the
+		// files that its exit closes then need minWriterWait, like any others.
+		if s.isAwaitingCommands() {
+			s.degradedLimit = max(s.degradedLimit, time.Since(s.start)+maxInspectInterval+minWriterWait)
+		}
+
 		// The kernel reports a close to the mount only after the call has returned. So even with no time left, a
 		// short wait is needed to keep the command's last files from counting as open.
 		expired := waited > timeout || ctx.Err() != nil || s.isOutOfTime()
@@ -156,7 +159,7 @@ func (s *finalizer) awaitWriters(ctx context.Context, timeout time.Duration) (ha
 // describeLimit says for how long awaitWriters will wait with that timeout.
 func (s *finalizer) describeLimit(timeout time.Duration) string {
 	limit := timeout.Round(time.Second).String()
-	if s.isHurried() && timeout > s.degradedLimit {
+	if !s.g.isWhole() && !s.isAwaitingCommands() && timeout > s.degradedLimit {
 		return fmt.Sprintf("%v (%s if the lost nodes return)", s.degradedLimit, limit)
 	}
 	return limit

@@ -18,7 +18,7 @@ var mutants = []mutant{
 	},
 	{
 		"the wait for writers names a limit that does not apply", "internal/job/launch/finalize.go",
-		"if s.isHurried() && timeout > s.degradedLimit {", "if false {",
+		"if !s.g.isWhole() && !s.isAwaitingCommands() && timeout > s.degradedLimit {", "if false {",
 		"./internal/job/launch", "TestWaitForWritersNamesItsLimit",
 	},
 	{
