@@ -61,7 +61,9 @@ func (s *fetcherSet) recruit(ctx context.Context, count, limit int) error {
 			return retryCall(ctx, n, control.MethodFetch, r)
 		})
 
-	// In another order, some shares would fall at the next exchange, and the sum could exceed the limit meanwhile.
+	// The members were appended as their probes finished, but a share depends on the member's index. Unless the
+	// expected order is restored, some shares would fall at the next exchange, and the sum could exceed the limit
+	// meanwhile.
 	s.members = slices.DeleteFunc(expected.members, func(n *node) bool { return !slices.Contains(s.members, n) })
 	return err
 }

@@ -58,7 +58,7 @@ type Window struct {
 	policy  policy
 	blocks  map[extent]*block // those of the policy
 	version Version           // of the blocks
-	arrived time.Time         // when the last of all blocks that have been read was complete
+	arrived time.Time         // the latest time of completion among the blocks that have been read
 	reach   int64             // estimateReach of the block that was read last, or 0
 
 	pool *Pool // nil unless there are blocks
