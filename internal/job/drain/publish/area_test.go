@@ -178,16 +178,20 @@ func TestIsPending(t *testing.T) {
 // The paths of the directory's owner must stay valid, since a job of that user may be using them.
 func TestClosedDirectoryKeepsItsName(t *testing.T) {
 	for _, state := range []string{"ckpt=1 logs/x=2", "ckpt=1 logs=2"} {
-		t.Run(state, func(t *testing.T) { takeNameOfClosedDirectory(t, state) })
+		// A restore leaves out a directory that lacks either the permission to read or that to search.
+		for _, mode := range []fs.FileMode{0, 0o100, 0o300, 0o400, 0o600} {
+			t.Run(fmt.Sprint(state, mode), func(t *testing.T) { takeNameOfClosedDirectory(t, state, mode) })
+		}
 	}
 }
 
-func takeNameOfClosedDirectory(t *testing.T, state string) {
+func takeNameOfClosedDirectory(t *testing.T, state string, mode fs.FileMode) {
 	s := newSite(t, local)
 	must(t, os.Mkdir(s.join("logs"), 0o700), s.write("logs/theirs", "0", false), os.Chmod(s.join("logs"), 0))
 	if _, err := os.ReadDir(s.join("logs")); err == nil {
 		t.Skip("needs a user to whom permissions apply")
 	}
+	must(t, os.Chmod(s.join("logs"), mode))
 
 	// The test has only one user, so the transaction pretends to be another.
 	j := s.drain("job")

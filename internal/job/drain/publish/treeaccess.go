@@ -202,12 +202,14 @@ func (tr *tree) checkWritable(dir *entry) error {
 	return &fs.PathError{Op: "write to", Path: dir.Path, Err: err}
 }
 
-// checkNotPrivate refuses an entry of the job that has the name of a directory which this user may neither list nor
-// change. The restore has left that out, so the job could not see it. A conflict name would break the paths of its
+// checkNotPrivate refuses an entry of the job that has the name of another user's directory which this user may not
+// read. The restore has left that out, so the job could not see it. A conflict name would break the paths of its
 // owner, whose own job may be using them, and leaving out the job's entry would publish only a part of each snapshot.
 func (tr *tree) checkNotPrivate(dir *entry) error {
-	err := tr.at(dir.Path, func(dir int, name string) error { return unix.Faccessat(dir, name, unix.R_OK, 0) })
-	if !store.IsDenied(err) || !store.IsDenied(tr.checkWritable(dir)) {
+	err := tr.at(dir.Path, func(dir int, name string) error {
+		return unix.Faccessat(dir, name, unix.R_OK|unix.X_OK, 0)
+	})
+	if !store.IsDenied(err) || dir.Inode.UID == tr.uid {
 		return nil
 	}
 	return fmt.Errorf("%q is another user's private directory, so use another name in the job: %w",
