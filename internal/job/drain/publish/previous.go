@@ -108,7 +108,9 @@ func (s *set) hashOthers(m manifest.Manifest) (sum uint64) {
 		case e.Mode.IsDir():
 			sum += xxhash.Sum64String(fmt.Sprintln(name, e.Mode.Perm()))
 		default:
-			sum += xxhash.Sum64String(fmt.Sprintln(name, e.Mode.Perm(), e.Version))
+			// The version alone would miss new contents with the same size and mtime. The price is a needless warning
+			// if a later restore has computed checksums that were missing.
+			sum += xxhash.Sum64String(fmt.Sprintln(name, e.Mode.Perm(), e.Version, e.Sums))
 		}
 	}
 	return sum

@@ -105,6 +105,20 @@ func TestUndoReportsJobWithoutSet(t *testing.T) {
 	}
 }
 
+// Programs that give their output a fixed mtime can change a file without changing its version.
+func TestUndoReportsChangeThatKeepsVersion(t *testing.T) {
+	for state, want := range map[string]bool{"c=1 other=a": false, "c=1 other=b": true} {
+		s := newSite(t, local)
+		s.fail("c=0 other=a", "c=1 other=a")
+		killed := s.drain("killed")
+		killed.restore(parseModel("c=1 other=a"))
+		killed.publish(parseModel(state), "")
+		if u, err := Undo(killed.ctx, s.location, "1"); err != nil || u.HasGap != want {
+			t.Errorf("after %s, Undo returned %+v, %v", state, u, err)
+		}
+	}
+}
+
 func TestCorruptSetStaysUntilSuccess(t *testing.T) {
 	for _, index := range []string{"", "x"} {
 		s := newSite(t, local)
