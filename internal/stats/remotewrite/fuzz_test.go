@@ -70,7 +70,13 @@ func (p *flatSeries) equal(q *flatSeries) bool {
 	return p.invalid == q.invalid && labels.Equal(p.labels, q.labels) && slices.Equal(p.histograms, q.histograms) &&
 		slices.EqualFunc(p.samples, q.samples, func(a, b Sample) bool {
 			return a.Time == b.Time && a.Start == b.Start && math.Float64bits(a.Value) == math.Float64bits(b.Value)
-		}) && slices.EqualFunc(p.exemplars, q.exemplars, exemplar.Exemplar.Equals)
+		}) && slices.EqualFunc(p.exemplars, q.exemplars, isSameExemplar)
+}
+
+// isSameExemplar compares the values bit by bit, since [exemplar.Exemplar.Equals] finds NaN unequal to itself.
+func isSameExemplar(a, b exemplar.Exemplar) bool {
+	return labels.Equal(a.Labels, b.Labels) && a.Ts == b.Ts && a.HasTs == b.HasTs &&
+		math.Float64bits(a.Value) == math.Float64bits(b.Value)
 }
 
 // isPacked reports whether b is a sequence of valid varints.
