@@ -2,6 +2,8 @@ package drainoracle
 
 import (
 	"errors"
+	"fmt"
+	"io/fs"
 	"maps"
 	"os"
 	"path"
@@ -86,11 +88,32 @@ func readLive(d destination) (tree, error) {
 
 type directory string
 
-func (d directory) read() (tree, error) { return readTree(string(d), workDir) }
+func (d directory) read() (tree, error) {
+	found, err := readTree(string(d), workDir)
+	if e, ok := errors.AsType[*fs.PathError](err); ok && e.Path != path.Clean(string(d)) && wasRemoved(e) {
+		return nil, fmt.Errorf("%w: %w", errAdvanced, err)
+	}
+	return found, err
+}
+
+// wasRemoved reports whether a call on a listed name has failed because that name has been removed since. A name that
+// is still listed but cannot be found, as with a stale cache, fails each time and is no sign of progress.
+func wasRemoved(failure *fs.PathError) bool {
+	if !isMissing(failure) {
+		return false
+	}
+	entries, err := os.ReadDir(path.Dir(failure.Path))
+	if err != nil {
+		return isMissing(err)
+	}
+	return !slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return e.Name() == path.Base(failure.Path) })
+}
+
+func isMissing(err error) bool { return errors.Is(err, unix.ENOENT) || errors.Is(err, unix.ENOTDIR) }
 
 func (d directory) lacks(name string) bool {
 	_, err := os.Lstat(path.Join(string(d), name))
-	return errors.Is(err, unix.ENOENT) || errors.Is(err, unix.ENOTDIR)
+	return isMissing(err)
 }
 
 func (d directory) isPublishing() (bool, error) {
